@@ -515,7 +515,7 @@ async fn sends_that_fail_are_counted_by_status() {
 }
 
 #[tokio::test]
-async fn a_full_disk() {
+async fn full_disk_raises_all_signals() {
     let cluster = Cluster::start(Mode::Single, false).await;
     let fill = async || {
         let disk = rustix::fs::statvfs(&cluster.directory).unwrap();
@@ -531,7 +531,7 @@ async fn a_full_disk() {
 }
 
 #[tokio::test]
-async fn a_slow_consumer() {
+async fn slow_consumer_raises_all_signals() {
     let cluster = Cluster::start(Mode::Single, false).await;
     cluster.create_group().await;
     let master = cluster.master().await;
@@ -557,7 +557,7 @@ async fn a_slow_consumer() {
 }
 
 #[tokio::test]
-async fn a_failing_consumer() {
+async fn failing_consumer_raises_all_signals() {
     let cluster = Cluster::start(Mode::Single, false).await;
     cluster.create_group().await;
     let master = cluster.master().await;
@@ -579,7 +579,7 @@ async fn a_failing_consumer() {
 }
 
 #[tokio::test]
-async fn an_exhausted_quota() {
+async fn exhausted_quota_raises_all_signals() {
     let cluster = Cluster::start(Mode::Single, false).await;
     let limit = [("quota.messagesInPerSecond".to_owned(), "2".to_owned())];
     cluster.set_topic(limit.into()).await;
@@ -590,7 +590,7 @@ async fn an_exhausted_quota() {
 }
 
 #[tokio::test]
-async fn a_failing_backup() {
+async fn failing_backup_raises_all_signals() {
     let cluster = Cluster::start(Mode::Single, true).await;
     let replace_bucket = async || {
         let bucket = cluster.directory.join("bucket");
@@ -644,21 +644,21 @@ async fn raises_nothing_under_load(mode: Mode) {
 }
 
 #[tokio::test]
-async fn a_healthy_single_master_with_backups() {
+async fn healthy_single_master_with_backups_raises_no_signal() {
     raises_nothing_under_load(Mode::Single).await;
 }
 
 #[tokio::test]
-async fn a_healthy_master_with_a_slave() {
+async fn healthy_master_with_a_slave_raises_no_signal() {
     raises_nothing_under_load(Mode::Sync).await;
 }
 
 #[tokio::test]
-async fn a_healthy_group_with_failover() {
+async fn healthy_failover_group_raises_no_signal() {
     raises_nothing_under_load(Mode::Failover).await;
 }
 
 #[tokio::test]
-async fn a_healthy_dledger_group() {
+async fn healthy_dledger_group_raises_no_signal() {
     raises_nothing_under_load(Mode::DLedger).await;
 }

@@ -319,7 +319,7 @@ impl Authorizer {
             user: user.map(Arc::from),
             last_permitted: Mutex::default(),
             quota: self.quota_of(user),
-            quota_checked_acl_generation: AtomicU64::new(0),
+            quota_generation: AtomicU64::new(0),
         };
         Principal {
             address,
@@ -416,15 +416,15 @@ struct AuthenticatedIdentity {
     user: Option<Arc<str>>,
     /// The last permission that was granted. It saves the search in the user's policies while a
     /// producer keeps sending to one topic.
-    last_permitted: Mutex<Option<LastGrantedAclPermission>>,
+    last_permitted: Mutex<Option<CachedPermission>>,
     quota: Option<Arc<QuotaLimiter>>,
     /// The latest [`Authorizer::generation`] in which `quota` was confirmed to be the user's quota.
-    quota_checked_acl_generation: AtomicU64,
+    quota_generation: AtomicU64,
 }
 
-struct LastGrantedAclPermission {
+struct CachedPermission {
     /// [`Authorizer::generation`] and the request's code.
-    acl_generation_and_request_code: (u64, i32),
+    cache_key: (u64, i32),
     resource: RequestedAclResource<'static>,
 }
 
@@ -511,7 +511,7 @@ impl Principal {
         };
 
         let generation = identity.authorizer.generation();
-        let checked_generation = &identity.quota_checked_acl_generation;
+        let checked_generation = &identity.quota_generation;
         if checked_generation.load(Ordering::Relaxed) == generation {
             return true;
         }
@@ -561,23 +561,22 @@ impl Principal {
         let topic = match resources {
             // The cache is outside the memory budget, so it keeps no name that a topic cannot have.
             [topic] if is_stable(topic) && topic.name.len() <= MAX_RETRY_TOPIC_BYTES => topic,
-            _ => return self.check(code, || wanting(resources), describe),
+            _ => return self.check(code, || required_permissions(resources), describe),
         };
 
         let generation_and_code = (identity.authorizer.generation(), code);
         let mut cached = identity.last_permitted.lock();
-        let is_same = |cached: &LastGrantedAclPermission| {
-            cached.acl_generation_and_request_code == generation_and_code
-                && cached.resource == *topic
+        let is_same = |cached: &CachedPermission| {
+            cached.cache_key == generation_and_code && cached.resource == *topic
         };
         if !cached.as_ref().is_some_and(is_same) {
-            self.check(code, || wanting(resources), describe)?;
+            self.check(code, || required_permissions(resources), describe)?;
             let resource = RequestedAclResource {
                 name: Cow::Owned(topic.name.to_string()),
                 ..*topic
             };
-            *cached = Some(LastGrantedAclPermission {
-                acl_generation_and_request_code: generation_and_code,
+            *cached = Some(CachedPermission {
+                cache_key: generation_and_code,
                 resource,
             });
         }
@@ -617,7 +616,8 @@ impl Principal {
     /// Whether a request with this code could use the resource. No refusal is counted.
     pub(crate) fn may(&self, code: i32, resource: RequestedAclResource<'_>) -> bool {
         let resources = [resource];
-        self.decide(code, || wanting(&resources)).is_ok()
+        self.decide(code, || required_permissions(&resources))
+            .is_ok()
     }
 
     fn decide<'a>(
@@ -650,11 +650,15 @@ impl Principal {
         code: i32,
         resources: &[RequestedAclResource<'_>],
     ) -> Result<(), RequestError> {
-        self.check(code, || wanting(resources), || names_of(resources))
-            .map_err(|refusal| RequestError {
-                remark: "no permission for the topic of this message".to_owned(),
-                ..refusal
-            })
+        self.check(
+            code,
+            || required_permissions(resources),
+            || names_of(resources),
+        )
+        .map_err(|refusal| RequestError {
+            remark: "no permission for the topic of this message".to_owned(),
+            ..refusal
+        })
     }
 
     /// Reads the record at a log position, on behalf of a request with this code.
@@ -699,7 +703,7 @@ impl Principal {
             let topic = String::from_utf8_lossy(real_topic.unwrap_or(record.topic));
             let mut resources = AclResources::new();
             resources.push(resource(AclResourceType::Topic, topic, actions));
-            resources.extend(group.map(joined));
+            resources.extend(group.map(group_resource));
             self.check_hidden(code, &resources)?;
         }
         Ok(Some(bytes))
@@ -760,7 +764,9 @@ pub(crate) fn name_client(
 }
 
 /// Returns the permissions of a request that needs these resources and nothing else.
-pub(crate) fn wanting<'a>(resources: &[RequestedAclResource<'a>]) -> RequiredAclPermissions<'a> {
+pub(crate) fn required_permissions<'a>(
+    resources: &[RequestedAclResource<'a>],
+) -> RequiredAclPermissions<'a> {
     RequiredAclPermissions {
         resources: resources.into(),
         ..RequiredAclPermissions::default()
@@ -778,24 +784,24 @@ pub(crate) fn names_of(resources: &[RequestedAclResource<'_>]) -> String {
 }
 
 /// The permission that a producer needs to send to a topic.
-pub(crate) fn published(topic: &str) -> RequestedAclResource<'_> {
+pub(crate) fn publish_resource(topic: &str) -> RequestedAclResource<'_> {
     resource(AclResourceType::Topic, topic.into(), AclActionSet::PUB)
 }
 
 /// The permission that a tool needs to inspect a topic.
-pub(crate) fn inspected(topic: &str) -> RequestedAclResource<'_> {
+pub(crate) fn inspect_resource(topic: &str) -> RequestedAclResource<'_> {
     resource(AclResourceType::Topic, topic.into(), AclActionSet::GET)
 }
 
 /// The permission that a consumer needs to join a group.
-pub(crate) fn joined(group: &str) -> RequestedAclResource<'_> {
+pub(crate) fn group_resource(group: &str) -> RequestedAclResource<'_> {
     resource(AclResourceType::Group, group.into(), AclActionSet::SUB)
 }
 
 /// The permissions that a consumer needs to read a topic in a group.
-pub(crate) fn consumed<'a>(group: &'a str, topic: &'a str) -> AclResources<'a> {
+pub(crate) fn consume_resources<'a>(group: &'a str, topic: &'a str) -> AclResources<'a> {
     let topic = resource(AclResourceType::Topic, topic.into(), AclActionSet::SUB);
-    smallvec![topic, joined(group)]
+    smallvec![topic, group_resource(group)]
 }
 
 /// Builds the resource for a topic or group that a request names. The queue of a lite topic is
@@ -911,7 +917,7 @@ mod tests {
     #[test]
     fn the_queue_of_a_lite_topic_needs_the_permission_for_its_parent() {
         for (queue, needed) in [("%LMQ%$chat$a", "chat"), ("%LMQ%chat", "%LMQ%chat")] {
-            assert_eq!(consumed("G", queue)[0].name, needed);
+            assert_eq!(consume_resources("G", queue)[0].name, needed);
         }
     }
 }

@@ -6,15 +6,14 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::service::{
-    Service, ServiceNextStepSchedule, ServiceRunner, ServiceWakeupSignal,
-    ThreadedOrManualServiceMode,
+    Service, ServiceMode, ServiceNextStepSchedule, ServiceRunner, ServiceWakeupSignal,
 };
 use runtime::event_loop::EventLoop;
 
 use crate::master_services::{MasterOnlyServices, MasterServiceSupervisor};
 use crate::replication::acting_master::SlaveActingMasterService;
 use crate::retention::compaction::CompactionService;
-use crate::state_log::StateLogSyncAndExportService;
+use crate::state_log::StateLogService;
 
 /// The longest time for which a hanging write can hold up all connections.
 const EVENT_LOOP_WATCH_INTERVAL: Duration = Duration::from_millis(250);
@@ -53,9 +52,9 @@ impl BackgroundServices {
     /// the services have none either.
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
         let executor = if state.store.config().spawns_background_threads {
-            ThreadedOrManualServiceMode::Threads(Arc::clone(&state.node.clock))
+            ServiceMode::Threads(Arc::clone(&state.node.clock))
         } else {
-            ThreadedOrManualServiceMode::Manual
+            ServiceMode::Manual
         };
         let runner = |name| ServiceRunner::new(name, executor.clone());
         Self {
@@ -85,8 +84,7 @@ impl BackgroundServices {
         if let Some(acting_master) = SlaveActingMasterService::of_slave(state, &self.master_only) {
             self.acting_master.start(acting_master)?;
         }
-        self.state_log
-            .start(StateLogSyncAndExportService::new(state))
+        self.state_log.start(StateLogService::new(state))
     }
 
     /// Stops the services that append messages to the log. Blocks.

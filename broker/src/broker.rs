@@ -22,7 +22,7 @@ use broker_core::metadata::request_mode::MessageRequestModeManager;
 use broker_core::metadata::subscription::SubscriptionGroupManager;
 use broker_core::metadata::topic::{STATE_TOPIC, TopicConfigManager};
 use broker_core::metadata::users::AclUserManager;
-use broker_core::node::registrar::{NamesrvRegistrar, NamesrvRegistrationWorkerInputs};
+use broker_core::node::registrar::{NamesrvRegistrar, RegistrarInputs};
 use broker_core::node::role::ReplicaRole;
 use broker_core::node::settings::BrokerSettings;
 use broker_core::node::stats::BrokerStatsManager;
@@ -326,7 +326,7 @@ impl Broker {
         store: &Arc<MessageStore>,
         addresses: (SocketAddr, u16),
         health: &Arc<HealthProbeState>,
-    ) -> Result<(Arc<Self>, NamesrvRegistrationWorkerInputs), BrokerStartError> {
+    ) -> Result<(Arc<Self>, RegistrarInputs), BrokerStartError> {
         ha::ReplicaStateFiles::new(&settings)
             .record_power_loss(store)
             .map_err(BrokerStartError::ReplicaStateFiles)?;
@@ -340,8 +340,8 @@ impl Broker {
             addresses,
             on_damage,
         )?;
-        let failover = ha::ControllerModeFailoverService::prepare(&state)
-            .map_err(BrokerStartError::ReplicaStateFiles)?;
+        let failover =
+            ha::FailoverService::prepare(&state).map_err(BrokerStartError::ReplicaStateFiles)?;
 
         let broker = Arc::new(Self {
             context: BrokerContext::new(&state),
@@ -359,7 +359,7 @@ impl Broker {
     /// Starts registration, the background services, replication and metadata synchronization.
     fn start_threads(
         &self,
-        registration: NamesrvRegistrationWorkerInputs,
+        registration: RegistrarInputs,
         ha_listener: ha::HaListener,
     ) -> io::Result<()> {
         let state = &self.state;
@@ -860,7 +860,7 @@ pub(crate) fn build(
     store: Arc<MessageStore>,
     (listen_address, ha_port): (SocketAddr, u16),
     on_damage: OnDamagedStateLog,
-) -> Result<(Arc<BrokerState>, NamesrvRegistrationWorkerInputs), BrokerStartError> {
+) -> Result<(Arc<BrokerState>, RegistrarInputs), BrokerStartError> {
     let raw_config = settings.raw_config.clone();
     let config_writer = Arc::new(start_config_writer(&store)?);
     let stats = Arc::new(BrokerStatsManager::new(&raw_config.broker_cluster_name));

@@ -14,7 +14,7 @@ use config::broker::{
     BrokerConfig, BrokerConfigWarning, ConfigValueOrigin, KEYS, NOT_APPLICABLE, TUNING,
     UNSUPPORTED_KEYS,
 };
-use config::jvm_args::{self, ParsedJavaLauncherArgs};
+use config::jvm_args::{self, LauncherArgs};
 use config::system_properties::{ACL_PATHS, DISK_RATIOS, JvmSystemProperties, NAMESRV_DOMAIN};
 use container::storage::{self, Mounts, UnwritablePath};
 use container::{health, installation};
@@ -130,7 +130,7 @@ pub fn init_logging() {
 /// Also returns the hash of the file and the warnings about its keys.
 fn load(
     options: &BrokerArgs,
-    line: &ParsedJavaLauncherArgs,
+    line: &LauncherArgs,
     proxy: &ProxyConfig,
     sample: &[(&str, &str)],
     set_defaults: impl FnOnce(&mut BrokerConfig),
@@ -314,7 +314,7 @@ pub fn check_store(settings: &BrokerSettings) -> Result<(), UnwritablePath> {
 /// Builds the broker's settings from all sources, and prints the warnings about them.
 fn settings(
     options: &mut BrokerArgs,
-    line: &ParsedJavaLauncherArgs,
+    line: &LauncherArgs,
     set_defaults: impl FnOnce(&mut BrokerConfig),
 ) -> anyhow::Result<BrokerSettings> {
     let proxy = ProxyConfig::load(line)?;
@@ -355,7 +355,7 @@ fn settings(
     Ok(settings)
 }
 
-fn run(mut options: BrokerArgs, line: &ParsedJavaLauncherArgs) -> anyhow::Result<()> {
+fn run(mut options: BrokerArgs, line: &LauncherArgs) -> anyhow::Result<()> {
     let settings = settings(&mut options, line, |_| {})?;
     if options.print || options.print_important {
         let config = settings.effective_config();

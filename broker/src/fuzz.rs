@@ -4,7 +4,7 @@
 
 use broker_raft::entry::HardState;
 use controller::epochs::MasterEpochHistory;
-use controller::member::ReplicaLocalPersistentState;
+use controller::member::PersistentReplicaState;
 
 use crate::append::delivery_time::RecallHandle;
 use crate::append::properties;
@@ -86,9 +86,7 @@ pub fn replica_state(bytes: &[u8]) {
     match bytes.split_first() {
         Some((0, content)) => raft_state(content),
         Some((1, content)) => epochs(&String::from_utf8_lossy(content)),
-        Some((_, content)) => drop(serde_json::from_slice::<ReplicaLocalPersistentState>(
-            content,
-        )),
+        Some((_, content)) => drop(serde_json::from_slice::<PersistentReplicaState>(content)),
         None => {}
     }
 }

@@ -14,7 +14,7 @@ use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use crate::pop::lite_lag::bound_parent;
 
 /// What is known about the topics of one group at one moment.
-pub(crate) struct ConsumerGroupTopicsSnapshot<'a> {
+pub(crate) struct ConsumerGroupTopics<'a> {
     broker: &'a BrokerState,
     group: &'a str,
     /// The topics that its members subscribe to, or read without a subscription.
@@ -25,7 +25,7 @@ pub(crate) struct ConsumerGroupTopicsSnapshot<'a> {
     lite_parent_topic: Option<String>,
 }
 
-impl<'a> ConsumerGroupTopicsSnapshot<'a> {
+impl<'a> ConsumerGroupTopics<'a> {
     pub(crate) fn of(broker: &'a BrokerState, group: &'a str) -> Self {
         let members = broker.clients.consumers.group(group);
         let mut consumed_topics = broker.metadata.offsets.active_topics(group);
@@ -100,11 +100,7 @@ impl<'a> ConsumerGroupTopicsSnapshot<'a> {
 pub(crate) fn groups_of_topic(broker: &BrokerState, topic: &str) -> BTreeSet<String> {
     let mut online_groups = broker.clients.consumers.all();
     online_groups.retain(|group, members| {
-        let is_read_by_group = || {
-            ConsumerGroupTopicsSnapshot::of(broker, group)
-                .all()
-                .contains(topic)
-        };
+        let is_read_by_group = || ConsumerGroupTopics::of(broker, group).all().contains(topic);
         members.topics_of_members().contains(topic)
             || (members.has_member_without_subscription() && is_read_by_group())
     });

@@ -7,8 +7,7 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::service::{
-    Service, ServiceNextStepSchedule, ServiceRunner, ServiceWakeupSignal,
-    ThreadedOrManualServiceMode,
+    Service, ServiceMode, ServiceNextStepSchedule, ServiceRunner, ServiceWakeupSignal,
 };
 
 use crate::pop::revive::PopReviveService;
@@ -26,7 +25,7 @@ pub struct MasterOnlyServices {
 }
 
 impl MasterOnlyServices {
-    pub(crate) fn new(state: &Arc<BrokerState>, mode: &ThreadedOrManualServiceMode) -> Self {
+    pub(crate) fn new(state: &Arc<BrokerState>, mode: &ServiceMode) -> Self {
         let runner = |name| ServiceRunner::new(name, mode.clone());
         Self {
             state: Arc::clone(state),

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, ensure};
 use broker_core::node::settings::BrokerSettings;
 use config::broker::{BrokerConfig, ConfigError, ConfigValueOrigin};
-use config::jvm_args::ParsedJavaLauncherArgs;
+use config::jvm_args::LauncherArgs;
 use config::system_properties::PROXY_CONFIG;
 use protocol::json;
 use serde_json::Value;
@@ -54,7 +54,7 @@ impl ProxyConfig {
     /// Finds the file as upstream's `ConfigurationManager` does, and parses it. Only
     /// `conf/rmq-proxy.json` may be missing, because command lines often name this file of
     /// upstream's image.
-    pub(crate) fn load(args: &ParsedJavaLauncherArgs) -> anyhow::Result<Self> {
+    pub(crate) fn load(args: &LauncherArgs) -> anyhow::Result<Self> {
         if !args.is_proxy_enabled {
             return Ok(Self::default());
         }

@@ -30,10 +30,8 @@ use broker_core::BrokerState;
 use broker_core::leadership::Leadership;
 use broker_core::metadata::topic::{Topic, perm};
 use broker_core::node::registrar;
-use broker_core::node::registrar::{
-    NamesrvRegistrar, NamesrvRegistrarCommand, NamesrvRegistrationWorkerInputs,
-};
-use broker_core::node::role::{MasterAddress, ReplicaRole, ReplicaRoleAndMasterInfo};
+use broker_core::node::registrar::{NamesrvRegistrar, NamesrvRegistrarCommand, RegistrarInputs};
+use broker_core::node::role::{MasterAddress, ReplicaRole, RoleState};
 use config::broker::GRPC_PORT_FIELD;
 use protocol::body::{
     ClusterInfo, DataVersion, KVTable, RegisterBrokerBody, TopicConfig,
@@ -101,7 +99,7 @@ fn on_min_broker_id_change(
 /// Starts the registration thread. It ends on [`NamesrvRegistrar::stop`], or when the broker is
 /// dropped.
 pub fn start(
-    inputs: NamesrvRegistrationWorkerInputs,
+    inputs: RegistrarInputs,
     broker: &Arc<BrokerState>,
 ) -> std::io::Result<runtime::thread::JoinHandle> {
     let runtime = runtime::task::current_thread_runtime()?;
@@ -620,7 +618,7 @@ impl RegistrationWorker {
     }
 
     /// Whether a registration in this role could leave a route without a master.
-    fn is_former_master(&self, role: &ReplicaRoleAndMasterInfo) -> bool {
+    fn is_former_master(&self, role: &RoleState) -> bool {
         self.was_master && role.role != ReplicaRole::Master
     }
 
@@ -917,9 +915,9 @@ impl RegistrationWorker {
         self.await_successor(broker).await;
 
         let member_registration = broker.node.settings.dledger.as_ref().map(|group| {
-            let role = ReplicaRoleAndMasterInfo {
+            let role = RoleState {
                 broker_id: i64::try_from(group.self_id).unwrap_or(i64::MAX),
-                ..ReplicaRoleAndMasterInfo::clone(&broker.node.role.current())
+                ..RoleState::clone(&broker.node.role.current())
             };
             Registration::new(
                 broker,
@@ -1004,7 +1002,7 @@ impl RegistrationWorker {
 /// The values whose change requires a new registration: the broker id, and the term of a master. A
 /// leader that was elected again may have lost its registration to another member in between,
 /// without noticing it.
-fn registration_key(role: &ReplicaRoleAndMasterInfo) -> (i64, u64) {
+fn registration_key(role: &RoleState) -> (i64, u64) {
     match role.role {
         ReplicaRole::Master => (role.broker_id, role.term),
         ReplicaRole::Slave | ReplicaRole::Undecided => (role.broker_id, 0),
@@ -1084,7 +1082,7 @@ struct Registration {
 impl Registration {
     fn new(
         broker: &BrokerState,
-        role: &ReplicaRoleAndMasterInfo,
+        role: &RoleState,
         selection: TopicSelection<'_>,
         topic_change_seq: u64,
     ) -> Self {
@@ -1472,7 +1470,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slave_without_master_is_logged_after_a_while_and_then_from_time_to_time() {
+    fn a_missing_master_is_logged_after_a_grace_period_and_then_once_per_interval() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut masterless = MissingMasterTracker::default();
@@ -1486,7 +1484,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_table_is_told_in_frames_of_which_only_the_last_has_its_version() {
+    fn a_large_topic_table_is_split_into_frames_and_only_the_last_has_the_real_version() {
         let topics: Arc<[Arc<Topic>]> = (0..20_000)
             .map(|n| {
                 Arc::new(Topic::new(
@@ -1555,7 +1553,7 @@ mod tests {
 
     #[test]
     fn a_master_that_was_elected_again_registers_again_and_a_slave_does_not() {
-        let role = |role: ReplicaRole, broker_id: i64, term: u64| ReplicaRoleAndMasterInfo {
+        let role = |role: ReplicaRole, broker_id: i64, term: u64| RoleState {
             role,
             broker_id,
             master: MasterAddress::default(),
@@ -1568,7 +1566,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_word_of_a_master_counts_and_none_means_gone_but_nobody_to_ask_does_not() {
+    fn the_newest_reported_master_wins_and_is_kept_if_no_name_server_responds() {
         let old = Instant::now();
         let new = Instant::now() + Duration::from_secs(1);
         let a = master(Some("1:1"), Some("1:2"));

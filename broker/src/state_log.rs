@@ -21,7 +21,7 @@ const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
 const EXPORT_BYTES_PER_SECOND: u64 = 8 * 1024;
 
 /// Periodically appends or applies state changes, exports the JSON files and expires lite topics.
-pub(crate) struct StateLogSyncAndExportService {
+pub(crate) struct StateLogService {
     state: Arc<BrokerState>,
     expiry: LiteTopicExpiryScanner,
     /// When the JSON files were last exported, on the monotonic clock.
@@ -29,7 +29,7 @@ pub(crate) struct StateLogSyncAndExportService {
     next_recount_at: Duration,
 }
 
-impl Service for StateLogSyncAndExportService {
+impl Service for StateLogService {
     fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         self.state.state_log.signal()
     }
@@ -60,7 +60,7 @@ impl Service for StateLogSyncAndExportService {
     }
 }
 
-impl StateLogSyncAndExportService {
+impl StateLogService {
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
         Self {
             state: Arc::clone(state),

@@ -26,12 +26,12 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use self::raft::ControllerRaftDriver;
-use self::requests::ControllerRemotingService;
+use self::requests::ControllerService;
 pub(crate) use self::requests::{ControllerRequestProcessor, is_admin_request};
+pub use self::settings::ControllerConfigError;
 pub(crate) use self::settings::ControllerSettings;
-pub use self::settings::InvalidControllerConfigKey;
-use self::state::SharedControllerLeadershipState;
-use self::transport::{ControllerRaftThreadEvent, MAX_QUEUED_MESSAGES, RaftPeerSender};
+use self::state::SharedLeadership;
+use self::transport::{MAX_QUEUED_MESSAGES, RaftPeerSender, RaftThreadEvent};
 
 /// With fewer name servers than this, losing one of them loses the majority.
 const MIN_FAULT_TOLERANT_PEERS: usize = 3;
@@ -67,7 +67,7 @@ impl ControllerServer {
         }
 
         let settings = Arc::new(settings);
-        let shared = Arc::new(SharedControllerLeadershipState::new());
+        let shared = Arc::new(SharedLeadership::new());
         let start_error = |reason: String| ControllerStartError {
             directory: settings.directory.clone(),
             reason,
@@ -139,7 +139,7 @@ impl ControllerServer {
             ..server_config.clone()
         };
 
-        let service = Arc::new(ControllerRemotingService(Arc::clone(processor)));
+        let service = Arc::new(ControllerService(Arc::clone(processor)));
         let serving = serve(listener, config, service, shutdown.clone());
         runtime::task::spawn_tracked(&processor.tasks, async move {
             if let Err(error) = serving.await {
@@ -155,7 +155,7 @@ impl ControllerServer {
         let _ = self
             .processor
             .raft_thread_events
-            .send(ControllerRaftThreadEvent::Stop);
+            .send(RaftThreadEvent::Stop);
 
         self.processor.tasks.close();
         self.processor.tasks.wait().await;
@@ -172,9 +172,7 @@ impl ControllerServer {
 impl ControllerRequestProcessor {
     /// Whether the Raft thread is still running. It is not after a panic.
     pub(crate) fn is_running(&self) -> bool {
-        self.raft_thread_events
-            .send(ControllerRaftThreadEvent::Wake)
-            .is_ok()
+        self.raft_thread_events.send(RaftThreadEvent::Wake).is_ok()
     }
 
     pub(crate) fn add_metrics(&self, page: &mut MetricsPage) {

@@ -11,21 +11,21 @@ use protocol::request_code as request;
 
 /// Returns the address at which a client with the given IP address reaches the only broker, or
 /// `None` if that is the broker's registered address.
-pub type BrokerAddressByClientIpFn = Arc<dyn Fn(IpAddr) -> Option<String> + Send + Sync>;
+pub type PublishedAddressFn = Arc<dyn Fn(IpAddr) -> Option<String> + Send + Sync>;
 
 /// Maps a broker's registered address to the address that a client gets. `None` omits the broker.
-pub(crate) type ExternalBrokerAddressMapper = Box<dyn Fn(&str) -> Option<String>>;
+pub(crate) type AddressMapper = Box<dyn Fn(&str) -> Option<String>>;
 
 /// The kind of clients that a port of the name server serves.
 #[derive(Clone)]
-pub(crate) enum NamesrvListenerAudience {
+pub(crate) enum ListenerAudience {
     /// Brokers, and clients that reach their registered addresses.
     Internal,
     /// Clients of the external listener with this name. They get that listener's addresses from
     /// `EXTERNAL_ADDRESSES`, and cannot change anything.
     External(String),
     /// Clients that may reach the only broker through a port mapping.
-    Published(BrokerAddressByClientIpFn),
+    Published(PublishedAddressFn),
 }
 
 /// The requests that an external listener serves. All of them are read-only.
@@ -38,7 +38,7 @@ pub(crate) const SERVED: [i32; 5] = [
 ];
 
 /// Replaces the addresses of one group. Returns whether any broker is left.
-fn replace(addresses: &mut BTreeMap<i64, String>, mapping: &ExternalBrokerAddressMapper) -> bool {
+fn replace(addresses: &mut BTreeMap<i64, String>, mapping: &AddressMapper) -> bool {
     *addresses = std::mem::take(addresses)
         .into_iter()
         .filter_map(|(id, address)| Some((id, mapping(&address)?)))
@@ -48,7 +48,7 @@ fn replace(addresses: &mut BTreeMap<i64, String>, mapping: &ExternalBrokerAddres
 
 /// Replaces the addresses in a route. It also removes the queues of unreachable brokers, because
 /// sending to them would fail.
-pub(crate) fn route(route: &mut TopicRouteData, mapping: &ExternalBrokerAddressMapper) {
+pub(crate) fn route(route: &mut TopicRouteData, mapping: &AddressMapper) {
     route
         .broker_datas
         .retain_mut(|broker| replace(&mut broker.broker_addrs, mapping));
@@ -60,7 +60,7 @@ pub(crate) fn route(route: &mut TopicRouteData, mapping: &ExternalBrokerAddressM
 }
 
 /// Replaces the addresses in the list of all brokers.
-pub(crate) fn cluster_info(info: &mut ClusterInfo, mapping: &ExternalBrokerAddressMapper) {
+pub(crate) fn cluster_info(info: &mut ClusterInfo, mapping: &AddressMapper) {
     info.broker_addr_table
         .retain(|_, broker| replace(&mut broker.broker_addrs, mapping));
     let brokers = &info.broker_addr_table;

@@ -15,14 +15,14 @@ const MAX_BYTES: usize = 8 << 20;
 /// The overhead that is charged for each entry, in addition to its key and value.
 const ENTRY_BYTES: usize = 64;
 
-pub type KvConfigNamespaceEntries = BTreeMap<String, String>;
+pub type KvNamespace = BTreeMap<String, String>;
 
 /// The file as upstream writes it.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct KvConfigFile {
     #[serde(default)]
-    config_table: BTreeMap<String, KvConfigNamespaceEntries>,
+    config_table: BTreeMap<String, KvNamespace>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +47,7 @@ pub enum KvConfigError {
 }
 
 /// The size of the tables as it is charged against [`MAX_BYTES`].
-fn size(tables: &BTreeMap<String, KvConfigNamespaceEntries>) -> usize {
+fn size(tables: &BTreeMap<String, KvNamespace>) -> usize {
     let entry_sizes = tables
         .values()
         .flatten()
@@ -63,7 +63,7 @@ fn size(tables: &BTreeMap<String, KvConfigNamespaceEntries>) -> usize {
 /// they return.
 pub struct KvConfigManager {
     path: PathBuf,
-    entries_by_namespace: BTreeMap<String, KvConfigNamespaceEntries>,
+    entries_by_namespace: BTreeMap<String, KvNamespace>,
 }
 
 impl KvConfigManager {
@@ -102,7 +102,7 @@ impl KvConfigManager {
             .map(String::as_str)
     }
 
-    pub fn list(&self, namespace: &str) -> Option<&KvConfigNamespaceEntries> {
+    pub fn list(&self, namespace: &str) -> Option<&KvNamespace> {
         self.entries_by_namespace.get(namespace)
     }
 
@@ -137,10 +137,7 @@ impl KvConfigManager {
     }
 
     /// Writes the file first, so that the name server never serves an entry that it could not save.
-    fn replace(
-        &mut self,
-        next: BTreeMap<String, KvConfigNamespaceEntries>,
-    ) -> Result<(), KvConfigError> {
+    fn replace(&mut self, next: BTreeMap<String, KvNamespace>) -> Result<(), KvConfigError> {
         let contents = KvConfigFile { config_table: next };
         self.write(&contents)
             .map_err(|source| KvConfigError::Unwritable {
@@ -191,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_put_is_there_after_a_restart() {
+    fn kv_entries_survive_a_restart() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("deep/kvConfig.json");
         let mut kv = KvConfigManager::load(&path).unwrap();

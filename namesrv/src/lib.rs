@@ -21,7 +21,7 @@ pub mod route_info;
 mod server;
 mod state;
 
-pub use self::controller::{ControllerStartError, InvalidControllerConfigKey};
+pub use self::controller::{ControllerConfigError, ControllerStartError};
 pub use config::namesrv::NamesrvConfig;
-pub use external::BrokerAddressByClientIpFn;
+pub use external::PublishedAddressFn;
 pub use server::{NameServer, NamesrvStartError};

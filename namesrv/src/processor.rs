@@ -14,7 +14,7 @@ use protocol::body::{
     BrokerData, BrokerMemberGroup, DataVersion, GetBrokerMemberGroupResponseBody, KVTable,
     RegisterBrokerBody, TopicList, TopicRouteData,
 };
-use protocol::command::OwnedRequestCorrelationFields;
+use protocol::command::OwnedCorrelationFields;
 use protocol::constants::{EXTERNAL_ADDRESSES, ORDER_TOPIC_CONFIG, external_address_key};
 use protocol::header::{TABLE_AFTER, TABLE_UP_TO};
 use protocol::health::MISSING_BROKER_GROUPS_FIELD;
@@ -30,10 +30,10 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use crate::controller::{ControllerRequestProcessor, is_admin_request};
-use crate::external::{self, ExternalBrokerAddressMapper, NamesrvListenerAudience};
+use crate::external::{self, AddressMapper, ListenerAudience};
 use crate::route_info::{
     BrokerRegistration, BrokerUnregistration, RegisterBrokerResult, RegistrationError,
-    RegistrationTopicNameRange,
+    TopicNameRange,
 };
 use crate::state::NamesrvState;
 
@@ -51,9 +51,9 @@ const MIN_REQUEST_WEIGHT: usize = 4 * 1024;
 
 pub(crate) struct NamesrvRequestProcessor {
     /// One permit for each byte of the requests that wait to write a file.
-    pub(crate) pending_file_write_byte_permits: Arc<Semaphore>,
+    pub(crate) pending_write_permits: Arc<Semaphore>,
     pub(crate) state: Arc<NamesrvState>,
-    pub(crate) listener_exposure: NamesrvListenerAudience,
+    pub(crate) listener_audience: ListenerAudience,
     pub(crate) controller: Option<Arc<ControllerRequestProcessor>>,
 }
 
@@ -366,15 +366,15 @@ impl NamesrvRequestProcessor {
     }
 
     fn is_external(&self) -> bool {
-        matches!(self.listener_exposure, NamesrvListenerAudience::External(_))
+        matches!(self.listener_audience, ListenerAudience::External(_))
     }
 
     /// How to translate broker addresses for this client. Returns `None` if it gets the registered
     /// addresses.
-    fn address_mapping(&self, connection: &Connection) -> Option<ExternalBrokerAddressMapper> {
-        match &self.listener_exposure {
-            NamesrvListenerAudience::Internal => None,
-            NamesrvListenerAudience::External(listener) => {
+    fn address_mapping(&self, connection: &Connection) -> Option<AddressMapper> {
+        match &self.listener_audience {
+            ListenerAudience::Internal => None,
+            ListenerAudience::External(listener) => {
                 let state = Arc::clone(&self.state);
                 let listener = listener.clone();
                 Some(Box::new(move |address: &str| {
@@ -386,7 +386,7 @@ impl NamesrvRequestProcessor {
                         .map(str::to_owned)
                 }))
             }
-            NamesrvListenerAudience::Published(published) => {
+            ListenerAudience::Published(published) => {
                 let address = published(connection.peer().ip())?;
                 Some(Box::new(move |_: &str| Some(address.clone())))
             }
@@ -652,8 +652,7 @@ impl NamesrvRequestProcessor {
             .sum();
         let request_bytes = command.body.len() + field_bytes;
         let weight = u32::try_from(request_bytes.max(MIN_REQUEST_WEIGHT)).unwrap_or(u32::MAX);
-        let Ok(permit) =
-            Arc::clone(&self.pending_file_write_byte_permits).try_acquire_many_owned(weight)
+        let Ok(permit) = Arc::clone(&self.pending_write_permits).try_acquire_many_owned(weight)
         else {
             return Some(RemotingCommand::error(
                 response::SYSTEM_BUSY,
@@ -663,7 +662,7 @@ impl NamesrvRequestProcessor {
 
         let state = self.state.clone();
         let connection = connection.clone();
-        let request = OwnedRequestCorrelationFields {
+        let request = OwnedCorrelationFields {
             opaque: command.opaque,
             serialize_type: command.serialize_type,
             oneway: command.is_oneway(),
@@ -720,7 +719,7 @@ fn parse_registration(
     let broker_name = required(command, "brokerName").ok_or(MalformedRegistration::BlankBroker)?;
     let broker_addr = required(command, "brokerAddr").ok_or(MalformedRegistration::BlankBroker)?;
 
-    let topic_range = RegistrationTopicNameRange {
+    let topic_range = TopicNameRange {
         after: text(command, TABLE_AFTER).map(str::to_owned),
         up_to: text(command, TABLE_UP_TO).map(str::to_owned),
     };
@@ -863,7 +862,7 @@ mod tests {
     use crate::kv_config::KvConfigManager;
 
     #[tokio::test]
-    async fn what_waits_to_be_written_is_bounded() {
+    async fn pending_file_writes_are_bounded() {
         let directory = tempfile::tempdir().unwrap();
         let kv = KvConfigManager::load(&directory.path().join("kvConfig.json")).unwrap();
         let (state, _waiting) = NamesrvState::new(
@@ -872,9 +871,9 @@ mod tests {
             remoting::TlsContext::disabled(),
         );
         let processor = NamesrvRequestProcessor {
-            pending_file_write_byte_permits: Arc::new(Semaphore::new(MIN_REQUEST_WEIGHT)),
+            pending_write_permits: Arc::new(Semaphore::new(MIN_REQUEST_WEIGHT)),
             state,
-            listener_exposure: NamesrvListenerAudience::Internal,
+            listener_audience: ListenerAudience::Internal,
             controller: None,
         };
         let address = "127.0.0.1:1".parse().unwrap();

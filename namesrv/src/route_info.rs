@@ -118,7 +118,7 @@ pub struct BrokerRegistration {
     pub topics: BTreeMap<String, TopicConfig>,
     /// Set if this registration carries only a part of the broker's topic table. Our brokers split
     /// a large table over several registrations.
-    pub covered_topic_name_range: Option<RegistrationTopicNameRange>,
+    pub covered_topic_name_range: Option<TopicNameRange>,
     /// This broker's mapping for each static topic (5.x), which is stored unchanged.
     pub static_topic_mappings: BTreeMap<String, TopicQueueMappingInfo>,
     pub filter_servers: Vec<String>,
@@ -127,7 +127,7 @@ pub struct BrokerRegistration {
 
 /// The range of topic names for which a registration lists every topic of its broker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RegistrationTopicNameRange {
+pub struct TopicNameRange {
     /// The range begins after this name; without a value it begins at the first topic.
     pub after: Option<String>,
     /// The range ends with this name; without a value it ends at the last topic.
@@ -140,7 +140,7 @@ pub struct RegistrationTopicNameRange {
 pub struct RegisterBrokerResult {
     pub master_addr: Option<String>,
     pub ha_server_addr: Option<String>,
-    pub min_broker_id_change: Option<MinBrokerIdChangeNotification>,
+    pub min_broker_id_change: Option<MinBrokerIdChange>,
     /// The address of another live broker that had the same name and id until now. Clients no
     /// longer reach it.
     pub replaced_broker_addr: Option<String>,
@@ -180,7 +180,7 @@ pub struct BrokerUnregistration {
 /// The smallest broker id of a group has changed. Its members are notified (905) if
 /// `notifyMinBrokerIdChanged` is set.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MinBrokerIdChangeNotification {
+pub struct MinBrokerIdChange {
     pub broker_name: String,
     pub min_broker_id: i64,
     pub min_broker_addr: String,
@@ -597,10 +597,7 @@ impl RouteInfoManager {
     }
 
     /// Applies a batch of unregistrations with one pass over the topics.
-    pub fn unregister(
-        &mut self,
-        batch: &[BrokerUnregistration],
-    ) -> Vec<MinBrokerIdChangeNotification> {
+    pub fn unregister(&mut self, batch: &[BrokerUnregistration]) -> Vec<MinBrokerIdChange> {
         let mut removed_groups: BTreeSet<&str> = BTreeSet::new();
         let mut shrunk_groups: BTreeSet<&str> = BTreeSet::new();
         // The groups that lose the member with the lowest id, each with that member's address.
@@ -689,7 +686,7 @@ impl RouteInfoManager {
         broker_name: &str,
         offline_addr: Option<String>,
         ha_addr: Option<String>,
-    ) -> Option<MinBrokerIdChangeNotification> {
+    ) -> Option<MinBrokerIdChange> {
         let group = self.broker_groups.get(broker_name)?;
         let (min_id, min_addr) = group.addr_by_broker_id.first_key_value()?;
         let ha_broker_addr = ha_addr.or_else(|| {
@@ -707,7 +704,7 @@ impl RouteInfoManager {
             .map(|live| live.connection)
             .collect();
 
-        Some(MinBrokerIdChangeNotification {
+        Some(MinBrokerIdChange {
             broker_name: broker_name.to_owned(),
             min_broker_id: *min_id,
             min_broker_addr: min_addr.clone(),

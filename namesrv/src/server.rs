@@ -9,7 +9,7 @@ use config::namesrv::NamesrvConfig;
 use memory::MemoryBudget;
 use remoting::http::{self, HealthCheck, HealthProbeFailure};
 use remoting::listen;
-use remoting::proxy_protocol::InvalidTrustedProxyAddress;
+use remoting::proxy_protocol::InvalidProxyAddress;
 use remoting::server::{ServerConfig, serve};
 use remoting::tls::{self, TlsContext};
 use runtime::net::TcpListener;
@@ -18,10 +18,10 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::controller::{
-    ControllerRequestProcessor, ControllerServer, ControllerSettings, ControllerStartError,
-    InvalidControllerConfigKey,
+    ControllerConfigError, ControllerRequestProcessor, ControllerServer, ControllerSettings,
+    ControllerStartError,
 };
-use crate::external::{BrokerAddressByClientIpFn, NamesrvListenerAudience};
+use crate::external::{ListenerAudience, PublishedAddressFn};
 use crate::kv_config::{self, KvConfigManager};
 use crate::processor::{MAX_PENDING_WRITE_BYTES, NamesrvRequestProcessor};
 use crate::state::NamesrvState;
@@ -32,7 +32,7 @@ pub enum NamesrvStartError {
     #[error("bindAddress: expected an IP address, found `{0}`")]
     BindAddress(String),
     #[error("proxyProtocolTrustedAddresses: {0}")]
-    TrustedProxies(#[from] InvalidTrustedProxyAddress),
+    TrustedProxies(#[from] InvalidProxyAddress),
     #[error("cannot listen on {address} ({purpose}): {source}")]
     Listen {
         address: SocketAddr,
@@ -44,7 +44,7 @@ pub enum NamesrvStartError {
     #[error(transparent)]
     KvConfig(#[from] kv_config::KvConfigError),
     #[error(transparent)]
-    ControllerKey(#[from] InvalidControllerConfigKey),
+    ControllerKey(#[from] ControllerConfigError),
     #[error(transparent)]
     Controller(#[from] ControllerStartError),
 }
@@ -52,7 +52,7 @@ pub enum NamesrvStartError {
 pub struct NameServer {
     address: SocketAddr,
     health: Arc<NamesrvHealthCheck>,
-    http: Option<http::HealthAndMetricsHttpServer>,
+    http: Option<http::HealthServer>,
     controller: Option<(SocketAddr, ControllerServer)>,
     shutdown: CancellationToken,
     tasks: Vec<JoinHandle<()>>,
@@ -117,7 +117,7 @@ impl NameServer {
     pub async fn start_published(
         config: NamesrvConfig,
         port: u16,
-        published: BrokerAddressByClientIpFn,
+        published: PublishedAddressFn,
     ) -> Result<Self, NamesrvStartError> {
         Self::start_as(config, true, Some((port, published)))
     }
@@ -133,7 +133,7 @@ impl NameServer {
     fn start_as(
         config: NamesrvConfig,
         serves_routes: bool,
-        published: Option<(u16, BrokerAddressByClientIpFn)>,
+        published: Option<(u16, PublishedAddressFn)>,
     ) -> Result<Self, NamesrvStartError> {
         runtime::descriptors::raise_limit();
 
@@ -154,7 +154,7 @@ impl NameServer {
             main_address = Some(address);
             listeners.push(RouteListener {
                 socket,
-                audience: NamesrvListenerAudience::Internal,
+                audience: ListenerAudience::Internal,
                 requires_tls: None,
             });
         }
@@ -218,9 +218,7 @@ impl NameServer {
 
     /// Address of `/livez`, `/readyz` and `/metrics`; `None` if they are off.
     pub fn http_address(&self) -> Option<SocketAddr> {
-        self.http
-            .as_ref()
-            .map(http::HealthAndMetricsHttpServer::address)
+        self.http.as_ref().map(http::HealthServer::address)
     }
 
     /// The result of `/livez`. Unlike `/readyz`, it does not wait for brokers, because they may not
@@ -253,7 +251,7 @@ impl NameServer {
 /// A bound port that serves routes.
 struct RouteListener {
     socket: TcpListener,
-    audience: NamesrvListenerAudience,
+    audience: ListenerAudience,
     /// Overrides `tls.server.mode` for plaintext connections.
     requires_tls: Option<bool>,
 }
@@ -291,7 +289,7 @@ fn build_server_config(
 fn bind_additional_listeners(
     config: &NamesrvConfig,
     ip: IpAddr,
-    published: Option<(u16, BrokerAddressByClientIpFn)>,
+    published: Option<(u16, PublishedAddressFn)>,
 ) -> Result<Vec<RouteListener>, NamesrvStartError> {
     let mut listeners = Vec::new();
 
@@ -301,7 +299,7 @@ fn bind_additional_listeners(
         let (socket, _) = bind(SocketAddr::new(ip, port), "listenPort")?;
         listeners.push(RouteListener {
             socket,
-            audience: NamesrvListenerAudience::Published(broker_address),
+            audience: ListenerAudience::Published(broker_address),
             requires_tls: None,
         });
     }
@@ -313,7 +311,7 @@ fn bind_additional_listeners(
         let (socket, _) = bind(SocketAddr::new(ip, external.port), "externalListeners")?;
         listeners.push(RouteListener {
             socket,
-            audience: NamesrvListenerAudience::External(external.name.clone()),
+            audience: ListenerAudience::External(external.name.clone()),
             requires_tls: external.requires_tls,
         });
     }
@@ -340,7 +338,7 @@ fn start_http(
     address: SocketAddr,
     is_default_port: bool,
     health: Arc<dyn HealthCheck>,
-) -> Result<Option<http::HealthAndMetricsHttpServer>, NamesrvStartError> {
+) -> Result<Option<http::HealthServer>, NamesrvStartError> {
     if address.port() == 0 {
         return Ok(None);
     }
@@ -375,9 +373,9 @@ fn spawn_listeners(
     } in listeners
     {
         let processor = Arc::new(NamesrvRequestProcessor {
-            pending_file_write_byte_permits: Arc::clone(&write_permits),
+            pending_write_permits: Arc::clone(&write_permits),
             state: Arc::clone(state),
-            listener_exposure: audience,
+            listener_audience: audience,
             controller: controller.cloned(),
         });
         let config = ServerConfig {

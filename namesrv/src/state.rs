@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use crate::kv_config::{self, KvConfigManager, read_if_exists, write_atomically};
 use crate::metrics::NamesrvMetrics;
 use crate::route_info::{
-    BrokerRegistration, BrokerUnregistration, ConnectionId, MinBrokerIdChangeNotification,
+    BrokerRegistration, BrokerUnregistration, ConnectionId, MinBrokerIdChange,
     RegisterBrokerResult, RegistrationError, RouteInfoManager, RouteInfoManagerOptions,
 };
 
@@ -154,10 +154,7 @@ impl NamesrvState {
         self.notify_min_broker_id_changed(notices);
     }
 
-    fn notify_min_broker_id_changed(
-        &self,
-        notices: impl IntoIterator<Item = MinBrokerIdChangeNotification>,
-    ) {
+    fn notify_min_broker_id_changed(&self, notices: impl IntoIterator<Item = MinBrokerIdChange>) {
         if !self.config.load().notify_min_broker_id_changed {
             return;
         }
@@ -360,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn the_silent_are_removed_and_their_connection_closed() {
+    fn silent_brokers_expire_and_their_connections_are_closed() {
         let (state, _waiting, _directory) = state();
         let connection = register(&state, "b");
         state.expire(state.now_ms());

@@ -16,11 +16,9 @@ use remoting::connection::InvokeError;
 use crate::backup::BackupCommand;
 use crate::client::{CliCredentialSources, block_on, connect_as, local_cluster_of, local_pod_at};
 use crate::console::{self, ConsoleArgs};
-use crate::convert::ConvertToRocketClusterArgs;
+use crate::convert::ConvertArgs;
 use crate::global_args::GlobalArgs;
-use crate::local::commands::{
-    self, LocalClusterDownArgs, LocalClusterStatusArgs, LocalClusterUpArgs, LocalPodLogsArgs,
-};
+use crate::local::commands::{self, DownArgs, LogsArgs, StatusArgs, UpArgs};
 use crate::message::{ConsumeArgs, SendArgs};
 use crate::servers::MulticallProgram;
 use crate::signals::exit_on_stop_signal;
@@ -41,13 +39,13 @@ struct Cli {
 #[derive(Subcommand, Debug)]
 enum Command {
     /// Start a RocketCluster on this computer, or apply files to a running one
-    Up(LocalClusterUpArgs),
+    Up(UpArgs),
     /// Stop a local cluster and keep its data
-    Down(LocalClusterDownArgs),
+    Down(DownArgs),
     /// Show the pods of local clusters or, with -n, the brokers of any cluster
-    Status(LocalClusterStatusArgs),
+    Status(StatusArgs),
     /// Show the logs of a local cluster
-    Logs(LocalPodLogsArgs),
+    Logs(LogsArgs),
     /// Run all servers and the console in one process, for application tests
     Standalone(StandaloneArgs),
     /// Print a shell completion script
@@ -56,7 +54,7 @@ enum Command {
         shell: clap_complete::Shell,
     },
     /// Convert rocketmq-operator, KubeBlocks or StatefulSet manifests to a RocketCluster
-    Convert(ConvertToRocketClusterArgs),
+    Convert(ConvertArgs),
     /// Compare the stores of stopped brokers, or convert an Apache RocketMQ DLedger store
     #[command(subcommand)]
     Store(crate::store::StoreCommand),
@@ -452,7 +450,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
 }
 
 /// Shows the brokers of a remote cluster if one is selected, and otherwise the local clusters.
-fn run_status(global: &GlobalArgs, mut args: LocalClusterStatusArgs) -> anyhow::Result<()> {
+fn run_status(global: &GlobalArgs, mut args: StatusArgs) -> anyhow::Result<()> {
     let is_remote = global.is_remote || (args.cluster.is_none() && global.has_remote_variable());
     if !is_remote {
         args.cluster = global.local_cluster(args.cluster);
@@ -596,7 +594,7 @@ mod tests {
     /// The operator generates the console pod's command line, and only this test checks that
     /// `rocketctl` accepts it.
     #[test]
-    fn the_console_of_a_pod_starts() {
+    fn the_operators_console_command_line_is_accepted() {
         use operator_core::build::{CONSOLE_PORT, build};
         use operator_core::validate::{OperatorDefaults, validate};
 

@@ -7,7 +7,7 @@ use clap::Args;
 
 /// What a command is about to do to messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MessageLossToConfirm {
+pub(crate) enum MessageLoss {
     /// The messages stay stored, but consumers skip them. This is easily done by mistake, so a
     /// script must pass `--yes`.
     Hidden,
@@ -29,15 +29,12 @@ impl ConfirmArgs {
         if !accept_loss {
             return Ok(());
         }
-        self.confirm(
-            MessageLossToConfirm::Deleted,
-            "Acknowledged messages may be lost",
-        )
+        self.confirm(MessageLoss::Deleted, "Acknowledged messages may be lost")
     }
 
     /// Asks the user to confirm `effect`, a sentence without its period, and fails unless the
     /// command may proceed. Call this before the first change.
-    pub(crate) fn confirm(&self, loss: MessageLossToConfirm, effect: &str) -> Result<()> {
+    pub(crate) fn confirm(&self, loss: MessageLoss, effect: &str) -> Result<()> {
         if self.yes {
             return Ok(());
         }
@@ -45,7 +42,7 @@ impl ConfirmArgs {
         let input = std::io::stdin();
         if !input.is_terminal() {
             ensure!(
-                loss == MessageLossToConfirm::Deleted,
+                loss == MessageLoss::Deleted,
                 "{effect}. Nothing was changed; add --yes to proceed"
             );
             return Ok(());

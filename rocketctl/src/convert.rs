@@ -18,14 +18,14 @@ use crate::manifest;
 use crate::output::print;
 
 #[derive(Args, Debug)]
-pub(crate) struct ConvertToRocketClusterArgs {
+pub(crate) struct ConvertArgs {
     /// File with the existing objects and their ConfigMaps, as written by `kubectl get -o yaml`;
     /// may be repeated
     #[arg(short = 'f', long = "file", value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
 }
 
-pub(crate) fn run(args: &ConvertToRocketClusterArgs) -> Result<()> {
+pub(crate) fn run(args: &ConvertArgs) -> Result<()> {
     let mut objects = Vec::new();
     for file in &args.files {
         let text = manifest::read(file)?;
@@ -40,13 +40,13 @@ pub(crate) fn run(args: &ConvertToRocketClusterArgs) -> Result<()> {
 
 /// A generated RocketCluster, with warnings about what could not be carried over.
 #[derive(Debug)]
-struct ConvertedRocketClusterManifest {
+struct ConvertedCluster {
     cluster: Value,
     /// One sentence for each difference from the old cluster.
     warnings: Vec<String>,
 }
 
-impl ConvertedRocketClusterManifest {
+impl ConvertedCluster {
     fn text(&self) -> Result<String> {
         let mut text = String::from(
             "---\n# Made by `rocketctl convert`. The messages are still in the old volumes; docs/migration.md explains how to move them.\n",
@@ -75,15 +75,14 @@ fn old_operator_objects<'a>(objects: &'a [Value], kind: &str) -> Vec<&'a Value> 
     objects.iter().filter(has_kind).collect()
 }
 
-fn convert(objects: &[Value]) -> Result<Vec<ConvertedRocketClusterManifest>> {
+fn convert(objects: &[Value]) -> Result<Vec<ConvertedCluster>> {
     let name_service = old_operator_objects(objects, "NameService")
         .first()
         .copied();
-    let mut converted: Vec<ConvertedRocketClusterManifest> =
-        old_operator_objects(objects, "Broker")
-            .into_iter()
-            .map(|broker| convert_broker(broker, name_service, objects))
-            .collect();
+    let mut converted: Vec<ConvertedCluster> = old_operator_objects(objects, "Broker")
+        .into_iter()
+        .map(|broker| convert_broker(broker, name_service, objects))
+        .collect();
     converted.extend(kubeblocks::convert(objects));
 
     // Operators generate StatefulSets too, so StatefulSets are only the last resort.
@@ -103,7 +102,7 @@ fn convert(objects: &[Value]) -> Result<Vec<ConvertedRocketClusterManifest>> {
 
 /// Adds a warning for each `Controller`, `Console` and `TopicTransfer` of the old operator, and
 /// enables the new console if the old cluster had one.
-fn convert_auxiliary_objects(objects: &[Value], converted: &mut ConvertedRocketClusterManifest) {
+fn convert_auxiliary_objects(objects: &[Value], converted: &mut ConvertedCluster) {
     for (kind, sentence) in [
         (
             "Controller",
@@ -159,7 +158,7 @@ const CONTROLLER_KEYS: [&str; 6] = [
 
 /// What is known about the old brokers, independent of how they were deployed.
 #[derive(Default)]
-struct LegacyClusterToConvert<'a> {
+struct LegacyCluster<'a> {
     name: String,
     broker_group_count: i64,
     slaves_per_broker_group: i64,
@@ -171,7 +170,7 @@ struct LegacyClusterToConvert<'a> {
     warnings: Vec<String>,
 }
 
-impl LegacyClusterToConvert<'_> {
+impl LegacyCluster<'_> {
     /// Builds the part of the spec that is common to all sources: the mode and `spec.broker`.
     fn spec(&mut self) -> Map<String, Value> {
         let (mut config, is_sync) = self.read_broker_confs();
@@ -296,7 +295,7 @@ impl LegacyClusterToConvert<'_> {
     }
 
     /// Wraps `spec` in a RocketCluster, after adjusting the number of name servers and the name.
-    fn converted(self, mut spec: Map<String, Value>) -> ConvertedRocketClusterManifest {
+    fn converted(self, mut spec: Map<String, Value>) -> ConvertedCluster {
         let mut warnings = self.warnings;
         if self.election == MasterElectionBackend::Controller {
             let old_replicas = spec.get("nameServer").map_or(0, |n| number(&n["replicas"]));
@@ -324,7 +323,7 @@ impl LegacyClusterToConvert<'_> {
             "metadata": {"name": name},
             "spec": spec,
         });
-        ConvertedRocketClusterManifest { cluster, warnings }
+        ConvertedCluster { cluster, warnings }
     }
 }
 
@@ -424,10 +423,10 @@ fn convert_broker(
     broker: &Value,
     name_service: Option<&Value>,
     objects: &[Value],
-) -> ConvertedRocketClusterManifest {
+) -> ConvertedCluster {
     let name = name_of(broker);
     let spec = &broker["spec"];
-    let mut old = LegacyClusterToConvert {
+    let mut old = LegacyCluster {
         name: name.to_owned(),
         broker_group_count: number(&spec["size"]).max(1),
         slaves_per_broker_group: number(&spec["replicaPerGroup"]),
@@ -436,7 +435,7 @@ fn convert_broker(
             _ => MasterElectionBackend::None,
         },
         is_sync_replication: spec["replicationMode"].as_str().map(|mode| mode == "SYNC"),
-        ..LegacyClusterToConvert::default()
+        ..LegacyCluster::default()
     };
     old.broker_confs = config_files(&spec["volumes"], objects, &mut old.warnings);
 
@@ -522,7 +521,7 @@ struct LegacyNames {
 
 /// Derives the topology and configuration of `old` from the StatefulSets of its brokers.
 fn read_broker_sets<'a>(
-    old: &mut LegacyClusterToConvert<'a>,
+    old: &mut LegacyCluster<'a>,
     broker_sets: &[&Value],
     objects: &'a [Value],
 ) -> LegacyNames {
@@ -580,12 +579,12 @@ fn read_broker_sets<'a>(
 
 /// Converts the StatefulSets that run Apache RocketMQ's masters, slaves and name servers. Returns
 /// `None` if no StatefulSet runs a broker.
-fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedRocketClusterManifest> {
+fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedCluster> {
     let broker_sets = stateful_sets_running(objects, "mqbroker");
     let first = *broker_sets.first()?;
-    let mut old = LegacyClusterToConvert {
+    let mut old = LegacyCluster {
         name: name_of(first).to_owned(),
-        ..LegacyClusterToConvert::default()
+        ..LegacyCluster::default()
     };
     let names = read_broker_sets(&mut old, &broker_sets, objects);
     let mut new = old.spec();
@@ -638,7 +637,7 @@ fn add_from_stateful_set(spec: &mut Map<String, Value>, part: &str, set: &Value)
 
 /// Validates the converted cluster as the operator would. Each problem becomes a warning, and
 /// rejected keys are removed from `spec.broker.config`.
-fn remove_rejected_keys(converted: &mut ConvertedRocketClusterManifest) {
+fn remove_rejected_keys(converted: &mut ConvertedCluster) {
     const CONFIG: &str = "spec.broker.config.";
     let Ok(cluster) = serde_json::from_value(converted.cluster.clone()) else {
         let sentence =
@@ -663,7 +662,7 @@ fn remove_rejected_keys(converted: &mut ConvertedRocketClusterManifest) {
 mod tests {
     use super::*;
 
-    pub(super) fn converted(text: &str) -> ConvertedRocketClusterManifest {
+    pub(super) fn converted(text: &str) -> ConvertedCluster {
         let objects = manifest::objects(text).unwrap();
         let mut all = convert(&objects).unwrap();
         assert_eq!(all.len(), 1);
@@ -674,8 +673,8 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_of_the_old_operator() {
-        let ConvertedRocketClusterManifest { cluster, warnings } =
+    fn objects_of_the_old_operator_are_converted() {
+        let ConvertedCluster { cluster, warnings } =
             converted(include_str!("../tests/convert/rocketmq-operator.yaml"));
         assert_eq!(
             cluster["spec"],
@@ -706,7 +705,7 @@ mod tests {
 
     #[test]
     fn stateful_sets_with_masters_and_slaves() {
-        let ConvertedRocketClusterManifest { cluster, warnings } =
+        let ConvertedCluster { cluster, warnings } =
             converted(include_str!("../tests/convert/stateful-sets.yaml"));
         assert_eq!(
             cluster["spec"],
@@ -733,7 +732,7 @@ mod tests {
         let text = include_str!("../tests/convert/stateful-sets.yaml")
             .replace("replicas: 2", "replicas: 1")
             .replace("brokerId=0", "brokerClusterName=shop\n      aclEnable=true");
-        let ConvertedRocketClusterManifest { cluster, warnings } = converted(&text);
+        let ConvertedCluster { cluster, warnings } = converted(&text);
         let spec = &cluster["spec"];
         let all = warnings.join("\n");
         assert_eq!(spec["clusterName"], "shop");
@@ -788,7 +787,7 @@ mod tests {
     }
 
     #[test]
-    fn dledger_groups_are_told_apart_by_their_names() {
+    fn dledger_groups_are_distinguished_by_broker_name() {
         let spec = two_groups("enableDLegerCommitLog=true dLegerSelfId=n0");
         assert_eq!(spec["mode"], "dledger");
     }

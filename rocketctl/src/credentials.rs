@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn half_a_user_in_the_variables_is_an_error_with_the_name_of_the_variable() {
+    fn incomplete_credentials_report_the_missing_variable() {
         let read = |name: Option<&str>, secret: Option<&str>| {
             let found = from_env(name.map(str::to_owned), secret.map(str::to_owned));
             found.map(|found| found.map(|user| user.access_key))
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_of_upstream_is_read_and_its_secret_not_shown() {
+    fn tools_yml_is_read_and_errors_hide_the_secret() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("tools.yml");
         std::fs::write(&path, "accessKey: rocketmq2\nsecretKey: 12345678\n").unwrap();

@@ -32,7 +32,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use crate::client::admin;
-use crate::confirm::{ConfirmArgs, MessageLossToConfirm};
+use crate::confirm::{ConfirmArgs, MessageLoss};
 use crate::output::{OutputFormat, sanitize, time};
 use crate::time_args::{duration, now_ms};
 
@@ -223,12 +223,12 @@ pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
         queues_with_master_address: queues,
         extra_properties,
         sent_count: 0,
-        not_send_ok_count_by_status: BTreeMap::new(),
+        unacknowledged_by_status: BTreeMap::new(),
         route_fetched_at: Instant::now(),
     };
 
     let result = producer.send_all().await;
-    let unacknowledged: u64 = producer.not_send_ok_count_by_status.values().sum();
+    let unacknowledged: u64 = producer.unacknowledged_by_status.values().sum();
     if args.quiet {
         say!("{}", producer.sent_count - unacknowledged);
     }
@@ -238,7 +238,7 @@ pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
         unacknowledged == 0,
         "{unacknowledged} of {} can be lost, because the broker stored but did not acknowledge them: {}",
         protocol::wording::plural(producer.sent_count, "message"),
-        Vec::from_iter(producer.not_send_ok_count_by_status.into_keys()).join(", ")
+        Vec::from_iter(producer.unacknowledged_by_status.into_keys()).join(", ")
     );
     Ok(())
 }
@@ -256,7 +256,7 @@ struct CliProducer<'a> {
     sent_count: u64,
     /// The number of sent messages for each status other than `SEND_OK`. These messages are stored,
     /// so resending them would create duplicates.
-    not_send_ok_count_by_status: BTreeMap<&'static str, u64>,
+    unacknowledged_by_status: BTreeMap<&'static str, u64>,
     route_fetched_at: Instant,
 }
 
@@ -343,7 +343,7 @@ impl CliProducer<'_> {
         self.sent_count += 1;
         if !sent.is_acknowledged() {
             *self
-                .not_send_ok_count_by_status
+                .unacknowledged_by_status
                 .entry(sent.status)
                 .or_default() += 1;
         }
@@ -498,8 +498,7 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
         && !tags.is_empty()
     {
         let effect = format!("The group {group} will skip messages with other tags");
-        args.confirm
-            .confirm(MessageLossToConfirm::Hidden, &effect)?;
+        args.confirm.confirm(MessageLoss::Hidden, &effect)?;
     }
 
     let stopped = crate::signals::stop_signal()?;
@@ -1040,7 +1039,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_a_master_does_not_take_goes_to_another_one() {
+    fn a_rejected_message_is_retried_on_another_master() {
         let queue = |broker: &str, id| (MessageQueue::new("t", broker, id), broker.to_owned());
         let queues: Vec<_> = ["a", "b"]
             .iter()
@@ -1063,7 +1062,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_refusal_by_permission_ends_a_consumer() {
+    fn only_a_permission_error_ends_a_consumer() {
         let refusal = |code| {
             let address = "b:1".to_owned();
             let remark = "no".to_owned();

@@ -215,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_does_not_control_the_terminal() {
+    fn control_characters_are_escaped() {
         let text = "a\tb\x1b[31m\r\n\u{9b}é";
         assert_eq!(escaped(text, "\t"), "a\tb\\u001b[31m\\r\\n\\u009bé");
         assert!(matches!(escaped("a\tb", "\t"), Cow::Borrowed(_)));

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn roles_by_name_and_by_argument() {
+    fn program_is_selected_by_executable_name_or_first_argument() {
         let args = words("/opt/bin/mqbroker -c x");
         assert_eq!(
             MulticallProgram::pick(&args),
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_are_told_from_their_command_lines() {
+    fn servers_are_recognized_by_their_command_lines() {
         assert!(is_server(b"/usr/bin/mqbroker\0-c\0x\0", "mqbroker"));
         assert!(is_server(b"target/rocketctl\0mqbroker\0", "mqbroker"));
         assert!(!is_server(b"vim\0mqbroker\0", "mqbroker"));

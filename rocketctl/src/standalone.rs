@@ -4,7 +4,7 @@
 //! With a port mapping, the process does not know at which address clients reach it. gRPC clients
 //! include that address in their requests. Remoting clients do not, but a test first waits for the
 //! container with an HTTP readiness request. So the broker's port serves that request, and
-//! [`AdvertisedAddressByClientHost`] remembers its `Host` header. The broker and the console use a
+//! [`AdvertisedAddresses`] remembers its `Host` header. The broker and the console use a
 //! second port of the name server, whose routes contain the broker's own address.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -115,7 +115,7 @@ fn parse_endpoint(text: &str) -> Result<String> {
 
 /// Where the remoting clients of each host reach the broker.
 #[derive(Debug, Default)]
-struct AdvertisedAddressByClientHost {
+struct AdvertisedAddresses {
     /// The address given with `--advertise`.
     configured: Option<String>,
     /// Readiness requests are not signed, so with access control they change no route.
@@ -126,7 +126,7 @@ struct AdvertisedAddressByClientHost {
     is_ready: AtomicBool,
 }
 
-impl AdvertisedAddressByClientHost {
+impl AdvertisedAddresses {
     /// The broker address to advertise to `client`, or `None` for the broker's own address.
     fn broker_address(&self, client: IpAddr) -> Option<String> {
         // A command inside the container may be unable to reach the published port.
@@ -142,7 +142,7 @@ impl AdvertisedAddressByClientHost {
     }
 }
 
-impl ReadinessProbe for AdvertisedAddressByClientHost {
+impl ReadinessProbe for AdvertisedAddresses {
     fn ready(&self, client: IpAddr, endpoint: Option<String>) -> Result<(), HealthProbeFailure> {
         if let Some(endpoint) = endpoint
             && !self.has_access_control
@@ -204,10 +204,10 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
     let stop_request = crate::signals::stop_signal().context("cannot listen for signals")?;
     let has_access_control =
         settings.raw_config.acl_enable || settings.raw_config.authentication_enabled;
-    let addresses = Arc::new(AdvertisedAddressByClientHost {
+    let addresses = Arc::new(AdvertisedAddresses {
         configured: args.advertise.clone(),
         has_access_control,
-        ..AdvertisedAddressByClientHost::default()
+        ..AdvertisedAddresses::default()
     });
 
     let console = ConsoleServer::open(
@@ -258,7 +258,7 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
 async fn start_name_server(
     args: &StandaloneArgs,
     broker: &BrokerSettings,
-    addresses: Arc<AdvertisedAddressByClientHost>,
+    addresses: Arc<AdvertisedAddresses>,
 ) -> Result<NameServer> {
     let config = NamesrvConfig {
         bind_address: broker.bind_address.to_string(),
@@ -374,13 +374,13 @@ async fn create_topic(
 mod tests {
     use super::*;
 
-    fn probe(ports: &AdvertisedAddressByClientHost, client: IpAddr, endpoint: &str) {
+    fn probe(ports: &AdvertisedAddresses, client: IpAddr, endpoint: &str) {
         ports.ready(client, Some(endpoint.to_owned())).unwrap_err();
     }
 
     #[test]
-    fn each_host_is_told_its_own_way_to_the_broker() {
-        let ports = AdvertisedAddressByClientHost::default();
+    fn each_host_gets_the_broker_address_of_its_readiness_request() {
+        let ports = AdvertisedAddresses::default();
         let gateway = [172, 17, 0, 1].into();
         let neighbour = [172, 17, 0, 3].into();
         probe(&ports, gateway, "localhost:32768");
@@ -395,10 +395,10 @@ mod tests {
     }
 
     #[test]
-    fn a_configured_address_counts_for_all_other_hosts() {
-        let ports = AdvertisedAddressByClientHost {
+    fn a_configured_address_is_advertised_to_all_other_hosts() {
+        let ports = AdvertisedAddresses {
             configured: Some("mq.example.org:20911".to_owned()),
-            ..AdvertisedAddressByClientHost::default()
+            ..AdvertisedAddresses::default()
         };
         let node = [10, 0, 0, 1].into();
         probe(&ports, node, "10.1.0.7:10911");
@@ -408,9 +408,9 @@ mod tests {
 
     #[test]
     fn with_access_control_a_readiness_request_changes_no_route() {
-        let ports = AdvertisedAddressByClientHost {
+        let ports = AdvertisedAddresses {
             has_access_control: true,
-            ..AdvertisedAddressByClientHost::default()
+            ..AdvertisedAddresses::default()
         };
         let gateway = [172, 17, 0, 1].into();
         probe(&ports, gateway, "localhost:32768");

@@ -224,7 +224,7 @@ fn pid(value: &Value) -> Pid {
 }
 
 #[test]
-fn a_cluster_lives_through_crashes_changes_and_restarts() {
+fn cluster_survives_crashes_changes_and_restarts() {
     let f = LocalClusterFixture::new();
     let shown = f.up(
         &f.file("{mode: multi-master, nameServer: {replicas: 1}}"),
@@ -310,7 +310,7 @@ fn a_cluster_lives_through_crashes_changes_and_restarts() {
         .map(|c| &c["fileReservedTime"])
         .collect();
     assert_eq!(reserved, vec!["7", "7", "7"]);
-    a_group_is_closed_before_it_goes_and_opened_again(&f);
+    check_group_is_closed_before_removal_and_can_be_reopened(&f);
 
     let addresses = |f: &LocalClusterFixture| {
         f.pods()
@@ -345,7 +345,7 @@ fn a_cluster_lives_through_crashes_changes_and_restarts() {
 
 /// Checks that a broker group is closed to producers before it is removed, and can be reopened. The
 /// last of three groups gets a topic that the others lack.
-fn a_group_is_closed_before_it_goes_and_opened_again(f: &LocalClusterFixture) {
+fn check_group_is_closed_before_removal_and_can_be_reopened(f: &LocalClusterFixture) {
     let last = f.pod("demo-broker-2-0")["address"].clone();
     let last = last.as_str().unwrap();
     f.ok(&["mqadmin", "updateTopic", "-b", last, "-t", "only-there"]);
@@ -406,7 +406,7 @@ fn a_new_broker_group_gets_the_topics_and_a_share_of_the_sends() {
 }
 
 #[test]
-fn pools_give_their_numbers_to_the_groups() {
+fn broker_groups_are_numbered_by_their_pool() {
     let f = LocalClusterFixture::new();
     let up = |pools: &str| {
         let spec = format!(
@@ -425,7 +425,7 @@ fn pools_give_their_numbers_to_the_groups() {
 }
 
 #[test]
-fn brokers_that_refuse_the_supervisor_are_changed_by_restarts() {
+fn brokers_that_reject_the_supervisors_requests_are_reconfigured_by_a_restart() {
     let f = LocalClusterFixture::new();
     let up = |groups: u32, config: &str| {
         let spec = format!(
@@ -460,7 +460,7 @@ fn members_and_name_servers_are_added_on_a_single_address() {
 }
 
 #[test]
-fn a_group_shares_its_progress() {
+fn consumers_of_a_group_share_their_offsets() {
     let f = LocalClusterFixture::new();
     f.up(&f.file("{mode: single-master}"), &[]);
 
@@ -725,7 +725,7 @@ fn ctrl_c_stops_brokers_before_name_servers() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn pods_die_with_their_supervisor_and_come_back_with_the_next() {
+fn pods_exit_with_their_supervisor_and_are_restarted_by_the_next_one() {
     let f = LocalClusterFixture::new();
     let file = f.file("{mode: single-master}");
     f.up(&file, &[]);
@@ -780,7 +780,7 @@ fn roles(f: &LocalClusterFixture) -> Vec<(String, String)> {
 }
 
 #[test]
-fn masters_with_slaves_roll_change_their_mode_and_serve_from_the_slave() {
+fn master_slave_cluster_supports_rolling_restarts_mode_changes_and_reads_from_the_slave() {
     let f = LocalClusterFixture::new();
     let spec = |mode: &str, flush: &str| {
         format!(
@@ -838,7 +838,7 @@ fn masters_with_slaves_roll_change_their_mode_and_serve_from_the_slave() {
 }
 
 #[test]
-fn an_elected_group_rolls_its_leader_last_and_outlives_it() {
+fn dledger_group_restarts_its_leader_last_and_survives_its_crash() {
     let _permit = harness::group_permit_blocking();
     let f = LocalClusterFixture::new();
     let spec = |flush: &str| {
@@ -953,7 +953,7 @@ fn failover_is_turned_on_promotes_a_slave_and_is_turned_off() {
 }
 
 #[test]
-fn a_group_with_failover_rolls_on_a_single_address() {
+fn failover_group_completes_a_rolling_restart_on_a_single_address() {
     let _turn = SINGLE_ADDRESS.lock();
     let _permit = harness::group_permit_blocking();
     let f = LocalClusterFixture::new();
@@ -974,7 +974,7 @@ fn a_group_with_failover_rolls_on_a_single_address() {
 }
 
 #[test]
-fn an_elected_group_grows_and_shrinks_by_an_edit_of_its_file() {
+fn dledger_group_scales_out_and_in_when_its_manifest_is_edited() {
     let _permit = harness::group_permit_blocking();
     let f = LocalClusterFixture::new();
     let up = |members: u32| {
@@ -1049,7 +1049,7 @@ fn masters_stop_before_their_slaves() {
 }
 
 #[test]
-fn mistakes_are_one_clear_line() {
+fn user_errors_are_reported_in_one_clear_line() {
     let f = LocalClusterFixture::new();
     let up = |spec: &str| f.fails(1, &["up", "-f", f.file(spec).to_str().unwrap()]);
     assert!(
@@ -1090,7 +1090,7 @@ fn mistakes_are_one_clear_line() {
 }
 
 #[test]
-fn whoever_reads_the_output_may_stop_early() {
+fn broken_pipe_on_stdout_is_not_an_error() {
     let f = LocalClusterFixture::new();
     let mut child = f
         .command(&["status"])
@@ -1151,7 +1151,7 @@ async fn three_controllers_without_name_servers_elect_a_leader() {
 }
 
 #[test]
-fn it_is_the_servers_by_its_first_argument_or_its_name() {
+fn first_argument_or_program_name_selects_a_server() {
     let f = LocalClusterFixture::new();
     assert!(f.ok(&["mqnamesrv", "-p"]).contains("listenPort=9876"));
     assert!(f.ok(&["mqbroker", "-p"]).contains("listenPort=10911"));

@@ -128,7 +128,7 @@ scenarios! {
     a_deleted_claim_is_kept_and_saved;
     single_master_serves_stock_clients;
     multi_master_serves_stock_clients;
-    drift_is_put_back;
+    drift_is_reverted;
     a_broken_object_stops_no_other;
     manifests_are_strictly_valid;
     bad_clusters_are_refused;
@@ -615,7 +615,7 @@ async fn name_servers_scale_without_a_broker_restart(space: TestNamespace) -> Re
     Ok(())
 }
 
-async fn drift_is_put_back(space: TestNamespace) -> Result<()> {
+async fn drift_is_reverted(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "single-master", json!({})))
         .await?;

@@ -270,7 +270,7 @@ async fn configuration_and_permissions_are_administered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_look_up_names_the_broker_of_an_offset_id_that_does_not_respond() {
+async fn lookup_by_offset_id_names_the_unresponsive_broker() {
     let rig = TestCluster::start().await;
     let mut route = eventually("a route", async || {
         rig.admin.topic_route("TBW102").await.unwrap()

@@ -33,7 +33,7 @@ async fn send(rig: &TestCluster, broker: &str, body: &str) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn consumers_of_a_restored_broker_continue_where_they_were_at_that_time() {
+async fn consumers_of_a_restored_broker_resume_at_the_offsets_of_the_backup() {
     let rig = TestCluster::start_with(|config| {
         config.flush_disk_type = FlushDiskType::SyncFlush;
         config.flush_consumer_offset_interval = 1;

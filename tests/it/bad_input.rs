@@ -57,7 +57,7 @@ async fn assert_serving(rig: &TestCluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn malformed_frames_end_their_connection_and_no_other() {
+async fn malformed_frames_close_only_their_own_connection() {
     let rig = TestCluster::start().await;
     let http = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n".to_vec();
     let cases = [
@@ -110,7 +110,7 @@ async fn malformed_frames_end_their_connection_and_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_without_sense_are_refused_with_a_text() {
+async fn invalid_requests_are_rejected_with_a_remark() {
     let rig = TestCluster::start().await;
     let broker = rig.broker_address();
     let name_server = rig.name_server.address().to_string();
@@ -190,8 +190,8 @@ async fn requests_without_sense_are_refused_with_a_text() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
-async fn frames_that_never_end_cost_what_they_sent() {
-    let name = "bad_input::frames_that_never_end_cost_what_they_sent";
+async fn incomplete_frames_allocate_only_the_bytes_received() {
+    let name = "bad_input::incomplete_frames_allocate_only_the_bytes_received";
     harness::run_in_child_process(name, hold_incomplete_frames()).await;
 }
 

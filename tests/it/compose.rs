@@ -157,7 +157,7 @@ fn every_volume_is_declared_and_every_address_is_unique() {
 }
 
 #[test]
-fn its_property_files_make_two_sync_masters_with_a_slave_each() {
+fn property_files_define_two_sync_masters_with_a_slave_each() {
     let services = services(&compose());
     let mut groups: BTreeMap<String, Vec<(i64, BrokerRole)>> = BTreeMap::new();
     for (name, service) in services
@@ -217,7 +217,7 @@ fn its_property_files_make_two_sync_masters_with_a_slave_each() {
 }
 
 #[test]
-fn its_name_servers_know_every_key_and_are_published() {
+fn name_servers_have_only_known_keys_and_published_ports() {
     let services = services(&compose());
     let mut seen = 0;
     for (name, service) in services

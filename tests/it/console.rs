@@ -101,7 +101,7 @@ impl ConsoleClient {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_page_shows_the_cluster_and_changes_need_leave() {
+async fn every_page_shows_the_cluster_and_changes_must_be_enabled() {
     let rig = TestCluster::start().await;
     let broker = rig.broker_address();
     let admin = &rig.admin;
@@ -260,7 +260,7 @@ async fn every_page_shows_the_cluster_and_changes_need_leave() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_thousand_topics_and_a_broker_that_does_not_answer() {
+async fn console_copes_with_two_thousand_topics_and_an_unresponsive_broker() {
     let rig = TestCluster::start().await;
     let topics = (0..2_000).map(|n| TopicConfig::new(format!("Topic-{n:04}"), 1, PERM));
     let topics = CreateTopicListRequestBody {
@@ -310,7 +310,7 @@ async fn two_thousand_topics_and_a_broker_that_does_not_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_signs_in_sees_what_the_brokers_allow() {
+async fn signed_in_users_see_only_what_their_permissions_allow() {
     let settings = console::ConsoleSettings {
         requires_sign_in: true,
         allow_changes: true,
@@ -523,7 +523,7 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_connections_give_way_to_new_ones() {
+async fn idle_connections_are_closed_to_admit_new_ones() {
     let admin = harness::admin_client("");
     let browser = ConsoleClient::start_as(admin, console::ConsoleSettings::default()).await;
     // Without a connection limit, each of these connections would eventually get a timeout response
@@ -747,7 +747,7 @@ async fn only_the_group_that_is_slower_than_its_producers_is_called_slow() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_frozen_name_server_shows_and_only_brokers_have_a_page() {
+async fn unresponsive_name_server_is_shown_and_only_brokers_have_a_detail_page() {
     let rig = TestCluster::start().await;
     // This name server accepts connections but never responds.
     let frozen = TcpListener::bind("127.0.0.1:0").await.unwrap();

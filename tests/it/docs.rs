@@ -38,7 +38,7 @@ pub(crate) fn assert_section(page: &str, name: &str, expected: &str) {
 }
 
 #[test]
-fn the_documentation_names_every_request_that_answers_3() {
+fn documentation_lists_every_unsupported_request() {
     let mut by_part: Vec<(String, Vec<String>)> = Vec::new();
     for (code, text) in broker::processor::NOT_SERVED {
         let (name, part) = text.split_once(": ").unwrap_or((text, "others"));

@@ -32,7 +32,7 @@ fn sources(directory: &Path, into: &mut Vec<PathBuf>) {
 }
 
 #[test]
-fn no_dynamic_key_is_read_from_the_settings_of_the_start() {
+fn no_dynamic_key_is_read_from_the_startup_settings() {
     let broker = Path::new("../broker");
     let mut files = Vec::new();
     sources(&broker.join("src"), &mut files);

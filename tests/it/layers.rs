@@ -133,7 +133,7 @@ fn product_packages() -> Vec<Package> {
 }
 
 #[test]
-fn crates_use_only_what_they_may() {
+fn crates_have_only_allowed_dependencies() {
     let lists = |words: &str, name: &str| words.split(' ').any(|word| word == name);
     for Package {
         name, dependencies, ..

@@ -53,7 +53,7 @@ async fn subscribe(rig: &TestCluster, name: &str, offset: Option<i64>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_lags_in_its_own_lite_topics_and_the_others_keep_a_broker_too() {
+async fn group_lag_covers_only_subscribed_lite_topics_but_the_backlog_covers_all() {
     let rig = start(&[("few", 2), ("many", 5), ("done", 1), ("unclaimed", 7)]).await;
     let admin = &rig.admin;
     let broker = &*rig.broker_address();
@@ -93,7 +93,7 @@ async fn a_group_lags_in_its_own_lite_topics_and_the_others_keep_a_broker_too() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn parents_and_clients_are_described_and_other_names_refused() {
+async fn parent_topics_and_clients_are_described_and_unknown_names_rejected() {
     let rig = start(&[("a", 1), ("b", 1)]).await;
     let admin = &rig.admin;
     let broker = &*rig.broker_address();
@@ -140,7 +140,7 @@ async fn parents_and_clients_are_described_and_other_names_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lite_topic_has_a_queue_only_in_a_parent_whose_brokers_are_all_known() {
+async fn lite_topic_queue_lookup_needs_a_parent_topic_and_all_its_brokers() {
     let rig = start(&[]).await;
     let route = rig.admin.require_route("chat").await.unwrap();
     let mut queues = publish_queues(&route, "chat");

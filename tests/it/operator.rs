@@ -40,7 +40,7 @@ async fn the_send_check_fails_unless_a_message_is_acknowledged_and_read() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_operator_sees_a_slave_follow_and_tells_a_broker_its_keys() {
+async fn operator_observes_replication_and_updates_a_brokers_config() {
     let rig = TestCluster::start().await;
     let directory = tempfile::tempdir().unwrap();
     let config = BrokerConfig {
@@ -291,7 +291,7 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn topics_and_groups_are_changed_in_batches_and_versions_tell_of_it() {
+async fn topics_and_groups_are_changed_in_batches_and_their_versions_change() {
     use operator_core::api::{RocketConsumerGroup, RocketTopic};
     let rig = TestCluster::start().await;
     let address = rig.broker_address();
@@ -372,7 +372,7 @@ fn user(mut spec: serde_json::Value) -> DesiredMetadata {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
+async fn user_is_reconciled_with_its_object_and_copied_to_new_brokers() {
     let rig = TestCluster::start().await;
     let directory = tempfile::tempdir().unwrap();
     let mut config = BrokerConfig {
@@ -486,7 +486,7 @@ async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn servers_know_each_other_by_the_operators_certificates() {
+async fn servers_authenticate_each_other_with_the_operators_certificates() {
     let object = json!({"apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketCluster", "metadata": {"name": "demo"},
         "spec": {"mode": "2m-2s-async", "security": {"tls": {"mode": "Permissive"}}}});
     let object = serde_json::from_value(object).unwrap();

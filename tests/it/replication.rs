@@ -261,7 +261,7 @@ impl LoadGenerator {
 }
 
 #[apply(simulated_test!)]
-async fn a_synchronous_master_cut_off_from_its_slave_says_so_and_recovers() {
+async fn sync_master_partitioned_from_its_slave_reports_it_and_recovers() {
     let pair = MasterSlavePair::start(BrokerRole::SyncMaster, SILENCE_MS).await;
     let mut acknowledged = AckedMessages::new();
     let first = pair.send("first").await;
@@ -289,7 +289,7 @@ async fn a_synchronous_master_cut_off_from_its_slave_says_so_and_recovers() {
 }
 
 #[apply(simulated_test!)]
-async fn an_asynchronous_master_does_not_notice_that_its_slave_is_away() {
+async fn async_master_keeps_acknowledging_while_its_slave_is_partitioned() {
     let pair = MasterSlavePair::start(BrokerRole::AsyncMaster, SILENCE_MS).await;
     let mut acknowledged = AckedMessages::new();
     pair.partition();
@@ -305,7 +305,7 @@ async fn an_asynchronous_master_does_not_notice_that_its_slave_is_away() {
 }
 
 #[apply(simulated_test!)]
-async fn on_a_long_link_many_senders_wait_at_once_and_on_a_narrow_one_nobody_is_lost() {
+async fn replication_is_pipelined_under_high_latency_and_loses_nothing_under_low_bandwidth() {
     let pair = MasterSlavePair::start(BrokerRole::SyncMaster, NEVER_MS).await;
     pair.send("first").await;
     let delay = Duration::from_millis(40);
@@ -358,7 +358,7 @@ async fn on_a_long_link_many_senders_wait_at_once_and_on_a_narrow_one_nobody_is_
 }
 
 #[apply(simulated_test!)]
-async fn a_link_that_is_deaf_in_one_direction_acknowledges_nothing_it_did_not_hear() {
+async fn sync_send_is_not_acknowledged_during_a_one_way_partition() {
     for direction in [Direction::ToServer, Direction::ToClient] {
         let pair = MasterSlavePair::start(BrokerRole::SyncMaster, NEVER_MS).await;
         assert_eq!(pair.send("first").await.code, response_code::SUCCESS);
@@ -386,7 +386,7 @@ async fn a_link_that_is_deaf_in_one_direction_acknowledges_nothing_it_did_not_he
 }
 
 #[apply(simulated_test!)]
-async fn a_stream_torn_anywhere_goes_on_without_a_gap() {
+async fn replication_resumes_without_a_gap_after_a_cut_at_any_byte() {
     let pair = MasterSlavePair::start(BrokerRole::AsyncMaster, SILENCE_MS).await;
     let load = LoadGenerator::start(&pair);
 
@@ -464,17 +464,17 @@ async fn run_random_faults(role: BrokerRole) {
 }
 
 #[apply(simulated_test!)]
-async fn a_storm_of_faults_under_a_synchronous_master_loses_nothing() {
+async fn random_network_faults_lose_nothing_with_a_sync_master() {
     run_random_faults(BrokerRole::SyncMaster).await;
 }
 
 #[apply(simulated_test!)]
-async fn a_storm_of_faults_under_an_asynchronous_master_loses_nothing() {
+async fn random_network_faults_lose_nothing_with_an_async_master() {
     run_random_faults(BrokerRole::AsyncMaster).await;
 }
 
 #[apply(simulated_test!)]
-async fn a_clock_that_jumps_disturbs_neither_the_stream_nor_who_waits_for_it() {
+async fn clock_jumps_disturb_neither_replication_nor_waiting_sends() {
     const HOUR_MS: i64 = 3_600_000;
     let pair = MasterSlavePair::start(BrokerRole::SyncMaster, NEVER_MS).await;
     let mut acknowledged = AckedMessages::new();

@@ -775,7 +775,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_disk_holds_answers_back_but_not_for_ever() {
+    fn a_slow_disk_delays_responses_until_a_timeout() {
         let table = table();
         let a = connection();
         let end = UNFLUSHED_WHEN_HELD + 1_000;
@@ -807,7 +807,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_given_in_order_of_position_when_their_level_is_reached() {
+    fn responses_are_sent_in_log_order_when_their_level_is_reached() {
         let table = table();
         let a = connection();
         let b = connection();
@@ -845,7 +845,7 @@ mod tests {
     }
 
     #[test]
-    fn a_committed_send_succeeds_although_its_thread_comes_after_the_end_of_the_epoch() {
+    fn a_committed_send_succeeds_even_if_queued_after_its_epoch_ended() {
         use SendAckLevel::{Confirmed, Flushed, Written};
         const UNKNOWN: i32 = response_code::SYSTEM_ERROR;
         let table = table();
@@ -881,7 +881,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flush_that_takes_too_long_is_said_and_a_failed_log_fails_everybody() {
+    fn a_slow_flush_times_out_and_a_failed_log_fails_all_sends() {
         let table = table();
         let a = connection();
         assert!(
@@ -925,7 +925,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_of_transactions_are_those_of_upstream() {
+    fn transaction_responses_match_upstream() {
         let table = table();
         let written = |payload: SendAckPayload, code: i32| {
             let mut out = BytesMut::new();

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_waits_until_the_next_period() {
+    fn a_group_over_its_limit_is_throttled_until_the_next_period() {
         let reads = ColdReadLimiter::default();
         assert!(!reads.is_over_limit("A", LIMITS, at(0)));
         reads.add("A", 99, at(0), 0);

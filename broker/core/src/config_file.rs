@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn the_saver_writes_the_newest_text_and_reports_a_failure() {
+    fn the_writer_writes_the_newest_text_and_reports_a_failure() {
         let directory = tempfile::tempdir().unwrap();
         let config_writer = ConfigFileWriter::start().unwrap();
         let path = directory.path().join("a.json");

@@ -709,7 +709,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crossing_does_not_count_for_another_fork_at_the_same_position() {
+    fn a_crossing_does_not_apply_to_another_fork_at_the_same_position() {
         let reader = consumer(1, Membership::Unknown);
         let slave = ForkTable::default();
         fork(&slave, 1_000, 1, 10);
@@ -739,7 +739,7 @@ mod tests {
     }
 
     #[test]
-    fn no_broadcasting_member_is_sent_back_twice_when_there_are_too_many() {
+    fn no_broadcasting_member_is_rewound_twice_when_the_table_is_full() {
         let table = ForkTable::default();
         fork(&table, 1_000, 1, 10);
         for n in 0..=MAX_CROSSINGS {

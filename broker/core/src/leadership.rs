@@ -8,7 +8,7 @@
 use protocol::constants::MASTER_ID;
 use store::{TIMER_TOPIC, TimerDeliveryProgress};
 
-use crate::node::role::{MasterAddress, ReplicaRole, ReplicaRoleAndMasterInfo};
+use crate::node::role::{MasterAddress, ReplicaRole, RoleState};
 use crate::state::BrokerState;
 
 /// Changes the role of one broker. Only [`Self::prepare`] may block.
@@ -17,7 +17,7 @@ pub struct Leadership<'a>(&'a BrokerState);
 
 /// Proof that [`Leadership::prepare`] has run, which [`Leadership::lead`] requires.
 #[must_use]
-pub struct MasterPromotionPreparedToken(());
+pub struct PromotionToken(());
 
 /// What a master becomes when it steps down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl<'a> Leadership<'a> {
     /// Applies the rest of the state log and becomes its writer. Corrects offsets that are past the
     /// end of their queues; otherwise consumers and delay levels would skip the next messages. This
     /// call blocks.
-    pub fn prepare(self) -> MasterPromotionPreparedToken {
+    pub fn prepare(self) -> PromotionToken {
         let broker = self.0;
         broker.pending_send_acks.forget_ended_epoch();
 
@@ -61,16 +61,16 @@ impl<'a> Leadership<'a> {
             // The next master may have only the log, and none of this broker's metadata files.
             broker.state_log.log_detached_metadata();
         }
-        MasterPromotionPreparedToken(())
+        PromotionToken(())
     }
 
     /// Makes the broker master in this term, which is 0 with fixed roles.
-    pub fn lead(self, _prepared: MasterPromotionPreparedToken, term: u64) {
+    pub fn lead(self, _prepared: PromotionToken, term: u64) {
         debug_assert_eq!(term != 0, self.0.node.elects_master());
-        self.0.metadata_sync.set_filling(false);
+        self.0.metadata_sync.set_initial_copy(false);
 
         self.0.node.role.update(|role| {
-            *role = ReplicaRoleAndMasterInfo {
+            *role = RoleState {
                 role: ReplicaRole::Master,
                 broker_id: MASTER_ID,
                 master: MasterAddress::default(),
@@ -91,7 +91,7 @@ impl<'a> Leadership<'a> {
     }
 
     /// Gives up the master role, and then abandons all writes that are not confirmed. The log is
-    /// known to be committed up to `committed`; see [`BrokerState::mark_unknown_behind`].
+    /// known to be committed up to `committed`; see [`BrokerState::mark_unknown_after`].
     ///
     /// The role ends first, so that no request begins to wait after the waiting ones were answered.
     /// Closing the write gate would prevent that too, but a log with fixed roles has no gate, and
@@ -99,13 +99,11 @@ impl<'a> Leadership<'a> {
     pub fn step_down(self, next: RoleAfterStepDown, committed: u64) {
         match next {
             RoleAfterStepDown::Slave(broker_id) => self.begin_handover(broker_id),
-            RoleAfterStepDown::Undecided => {
-                self.0.node.role.update(ReplicaRoleAndMasterInfo::withdraw)
-            }
+            RoleAfterStepDown::Undecided => self.0.node.role.update(RoleState::withdraw),
         }
         debug_assert!(!self.0.node.is_master());
 
-        self.0.mark_unknown_behind(committed);
+        self.0.mark_unknown_after(committed);
         debug_assert!(!self.0.state_log.is_writer(), "only a master writes");
     }
 
@@ -141,7 +139,7 @@ impl<'a> Leadership<'a> {
         });
     }
 
-    fn update_non_master(self, change: impl FnOnce(&mut ReplicaRoleAndMasterInfo)) {
+    fn update_non_master(self, change: impl FnOnce(&mut RoleState)) {
         self.0.node.role.update(|role| {
             debug_assert_ne!(role.role, ReplicaRole::Master, "a master steps down first");
             change(role);

@@ -114,7 +114,7 @@ impl ServiceWakeupSignal {
 
 /// How the steps of services are run.
 #[derive(Clone)]
-pub enum ThreadedOrManualServiceMode {
+pub enum ServiceMode {
     /// A thread for each service, which waits on this clock for [`ServiceNextStepSchedule::At`].
     Threads(Arc<dyn Clock>),
     /// No thread is started. A simulation or test calls [`ServiceRunner::step`].
@@ -124,7 +124,7 @@ pub enum ThreadedOrManualServiceMode {
 /// Starts and stops one service, as often as needed.
 pub struct ServiceRunner {
     name: &'static str,
-    executor: ThreadedOrManualServiceMode,
+    executor: ServiceMode,
     running: Mutex<Option<RunningService>>,
 }
 
@@ -135,7 +135,7 @@ enum RunningService {
 
 impl ServiceRunner {
     /// Creates a runner whose thread has this `name`.
-    pub fn new(name: &'static str, executor: ThreadedOrManualServiceMode) -> Self {
+    pub fn new(name: &'static str, executor: ServiceMode) -> Self {
         Self {
             name,
             executor,
@@ -156,7 +156,7 @@ impl ServiceRunner {
 
         let signal = Arc::clone(service.signal());
         signal.is_stopped.store(false, Ordering::SeqCst);
-        let ThreadedOrManualServiceMode::Threads(clock) = self.executor.clone() else {
+        let ServiceMode::Threads(clock) = self.executor.clone() else {
             *running = Some(RunningService::Manual(Box::new(service)));
             return Ok(());
         };
@@ -198,7 +198,7 @@ impl ServiceRunner {
         }
     }
 
-    /// Runs one step with [`ThreadedOrManualServiceMode::Manual`]. Returns `None` if no such
+    /// Runs one step with [`ServiceMode::Manual`]. Returns `None` if no such
     /// service is running.
     pub fn step(&self) -> Option<ServiceNextStepSchedule> {
         match &mut *self.running.lock() {
@@ -260,10 +260,7 @@ mod tests {
     }
 
     fn threaded() -> ServiceRunner {
-        ServiceRunner::new(
-            "test",
-            ThreadedOrManualServiceMode::Threads(Arc::new(SystemClock)),
-        )
+        ServiceRunner::new("test", ServiceMode::Threads(Arc::new(SystemClock)))
     }
 
     #[test]
@@ -307,7 +304,7 @@ mod tests {
 
     #[test]
     fn a_second_start_keeps_the_running_service() {
-        let runner = ServiceRunner::new("test", ThreadedOrManualServiceMode::Manual);
+        let runner = ServiceRunner::new("test", ServiceMode::Manual);
         let signal = Arc::default();
         let first = start(&runner, &signal, ServiceNextStepSchedule::Again);
         let second = start(&runner, &signal, ServiceNextStepSchedule::Idle);

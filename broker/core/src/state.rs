@@ -39,7 +39,7 @@ use crate::node::{BrokerLifecyclePhase, BrokerNode};
 use crate::pop::PopLeaseTable;
 use crate::quota::QuotaLimiter;
 use crate::replication::acting_state::ActingMasterState;
-use crate::replication::election::{FailoverAndHeartbeatState, is_synchronous, required_replicas};
+use crate::replication::election::{ControllerModeState, is_synchronous, required_replicas};
 use crate::replication::ha_client::SharedHaClientStatus;
 use crate::replication::metadata_sync::MetadataSyncState;
 use crate::replication::replicas::SlaveReplicaSet;
@@ -165,7 +165,7 @@ pub struct BrokerState {
     /// On a master: how much of the log each slave has.
     pub replicas: SlaveReplicaSet,
     /// In controller mode: this broker as a member of its group.
-    pub controller_mode_state: OnceLock<Arc<FailoverAndHeartbeatState>>,
+    pub controller_mode_state: OnceLock<Arc<ControllerModeState>>,
     /// On a slave: the connection to its master.
     pub ha_client: SharedHaClientStatus,
     /// On a slave: the state of its copies of the master's metadata.
@@ -184,7 +184,7 @@ pub struct BrokerState {
     /// Runs the connections of clients.
     pub event_loop: EventLoop,
     /// Threads that block until the log is written.
-    write_waiters: CommitLogWritePositionCondvar,
+    write_waiters: WriteWaiters,
 }
 
 /// Topics, groups, offsets and users.
@@ -338,13 +338,13 @@ impl BlockingPool {
 
 /// The threads that are blocked until a watermark of the commit log advances.
 #[derive(Default)]
-struct CommitLogWritePositionCondvar {
+struct WriteWaiters {
     waiter_count: AtomicUsize,
     lock: Mutex<()>,
     write_position_advanced: Condvar,
 }
 
-impl CommitLogWritePositionCondvar {
+impl WriteWaiters {
     fn wake(&self) {
         let _guard = self.lock.lock();
         self.write_position_advanced.notify_all();
@@ -373,7 +373,7 @@ impl BrokerState {
             && store.written_offset() == store.min_phy_offset()
             && !node.config().namesrv_addr.is_empty();
         let metadata_sync = MetadataSyncState::default();
-        metadata_sync.set_filling(node.elects_master() || is_new_slave);
+        metadata_sync.set_initial_copy(node.elects_master() || is_new_slave);
 
         if node.elects_master() {
             state_log.include_locks(Arc::clone(&clients.locks));
@@ -404,7 +404,7 @@ impl BrokerState {
             other_masters_client: master_client,
             pools: SlowRequestResourcePools::new(),
             event_loop: EventLoop::default(),
-            write_waiters: CommitLogWritePositionCondvar::default(),
+            write_waiters: WriteWaiters::default(),
         }
     }
 
@@ -767,7 +767,7 @@ impl BrokerState {
     ///
     /// The log is known to be committed up to `committed` or the store's confirm offset, whichever
     /// is higher. The confirm offset can lag while another thread is writing.
-    pub fn mark_unknown_behind(&self, committed: u64) {
+    pub fn mark_unknown_after(&self, committed: u64) {
         let mut marks = self.store.watermarks();
         marks.confirm = marks.confirm.max(committed);
         let replicated = self.replicas.replicated_position();

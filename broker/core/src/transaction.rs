@@ -153,7 +153,7 @@ impl HalfMessageStateBitmap {
 /// The table while it is being read from the queues.
 #[derive(Debug)]
 pub struct HalfMessageTableLoader {
-    start_offsets: HalfAndOpConsumerOffsets,
+    start_offsets: TransactionConsumerOffsets,
     half_states: HalfMessageStateBitmap,
 }
 
@@ -163,7 +163,7 @@ impl HalfMessageTableLoader {
     ///
     /// The caller must add every op message that lies after the half message `begin.half` in the
     /// log.
-    pub fn new(begin: HalfAndOpConsumerOffsets, end: i64) -> Self {
+    pub fn new(begin: TransactionConsumerOffsets, end: i64) -> Self {
         Self {
             start_offsets: begin,
             half_states: HalfMessageStateBitmap::new(begin.half, end),
@@ -197,7 +197,7 @@ impl HalfMessageTableLoader {
 
 /// The offsets that identify a half message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HalfMessageAndOriginalOffsets {
+pub struct HalfMessageOffsets {
     /// Offset of this message in the half queue.
     pub queue_offset: i64,
     /// The offset of the original message if this is a copy, and otherwise equal to `queue_offset`.
@@ -217,14 +217,14 @@ pub enum FinishHalfMessageOutcome {
     /// [`HalfMessageTable::finish_undecided`] finishes it.
     Forgotten,
     /// The transaction is finished by this call, which [`HalfMessageTable::undo_finish`] can undo.
-    Now(HalfMessageStateUndoRecord),
+    Now(FinishUndoRecord),
 }
 
 /// The states of a half message and its original before [`HalfMessageTable::finish`], which
 /// [`HalfMessageTable::undo_finish`] restores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HalfMessageStateUndoRecord {
-    half: HalfMessageAndOriginalOffsets,
+pub struct FinishUndoRecord {
+    half: HalfMessageOffsets,
     previous_state: HalfMessageState,
     previous_state_of_original: HalfMessageState,
 }
@@ -232,7 +232,7 @@ pub struct HalfMessageStateUndoRecord {
 /// The ends of half queue, op queue and log. Read the op queue's end first, so that its messages
 /// refer only to half messages below `half_queue`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TransactionQueueMaxOffsets {
+pub struct TransactionQueueEnds {
     pub op_queue: i64,
     pub half_queue: i64,
     pub commit_log: u64,
@@ -240,7 +240,7 @@ pub struct TransactionQueueMaxOffsets {
 
 /// The offsets that the group CID_RMQ_SYS_TRANS commits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HalfAndOpConsumerOffsets {
+pub struct TransactionConsumerOffsets {
     pub half: i64,
     pub op: i64,
 }
@@ -263,23 +263,19 @@ struct HalfMessageTableInner {
     /// Pairs of offsets `(half, op)`: all op messages below `op` refer to half messages below
     /// `half`.
     half_op_checkpoints: VecDeque<(i64, i64)>,
-    committed_offsets: HalfAndOpConsumerOffsets,
+    committed_offsets: TransactionConsumerOffsets,
     /// Retention waits for the open messages before this position of the log.
     expiring_below_phy_offset: Option<u64>,
 }
 
 impl HalfMessageTableInner {
-    fn is_finished(&self, half: HalfMessageAndOriginalOffsets) -> bool {
+    fn is_finished(&self, half: HalfMessageOffsets) -> bool {
         [half.queue_offset, half.original_queue_offset]
             .iter()
             .any(|offset| self.half_states.get(*offset) == HalfMessageState::Finished)
     }
 
-    fn finish(
-        &mut self,
-        half: HalfMessageAndOriginalOffsets,
-        end: i64,
-    ) -> FinishHalfMessageOutcome {
+    fn finish(&mut self, half: HalfMessageOffsets, end: i64) -> FinishHalfMessageOutcome {
         if !self.is_loaded {
             return FinishHalfMessageOutcome::NotKnown;
         }
@@ -288,7 +284,7 @@ impl HalfMessageTableInner {
         }
 
         self.half_states.half_queue_max_offset = self.half_states.half_queue_max_offset.max(end);
-        let undo = HalfMessageStateUndoRecord {
+        let undo = FinishUndoRecord {
             half,
             previous_state: self.half_states.get(half.queue_offset),
             previous_state_of_original: self.half_states.get(half.original_queue_offset),
@@ -438,11 +434,7 @@ impl HalfMessageTable {
     /// Finishes a transaction, because its producer has committed it or rolled it back. If several
     /// threads do this at the same time, only one gets [`FinishHalfMessageOutcome::Now`]. `end` is
     /// the end of the half queue.
-    pub fn finish(
-        &self,
-        half: HalfMessageAndOriginalOffsets,
-        end: i64,
-    ) -> FinishHalfMessageOutcome {
+    pub fn finish(&self, half: HalfMessageOffsets, end: i64) -> FinishHalfMessageOutcome {
         let mut table = self.table.lock();
         if half.queue_offset < table.half_states.all_decisions_known_from_offset
             && !table.is_finished(half)
@@ -453,16 +445,12 @@ impl HalfMessageTable {
     }
 
     /// Like [`Self::finish`], for a message about which the op queue has no decision.
-    pub fn finish_undecided(
-        &self,
-        half: HalfMessageAndOriginalOffsets,
-        end: i64,
-    ) -> FinishHalfMessageOutcome {
+    pub fn finish_undecided(&self, half: HalfMessageOffsets, end: i64) -> FinishHalfMessageOutcome {
         self.table.lock().finish(half, end)
     }
 
     /// Undoes [`Self::finish`], because the commit or rollback could not be stored.
-    pub fn undo_finish(&self, undo: HalfMessageStateUndoRecord) {
+    pub fn undo_finish(&self, undo: FinishUndoRecord) {
         let mut table = self.table.lock();
         table.restore_state(undo.half.queue_offset, undo.previous_state);
         table.restore_state(
@@ -473,13 +461,13 @@ impl HalfMessageTable {
 
     /// Whether the transaction is committed or rolled back. This is also true for a copy if the
     /// producer has answered for an earlier copy.
-    pub fn is_finished(&self, half: HalfMessageAndOriginalOffsets) -> bool {
+    pub fn is_finished(&self, half: HalfMessageOffsets) -> bool {
         self.table.lock().is_finished(half)
     }
 
     /// Marks an open half message as moved. Returns false if it is not open any more.
     /// `end` is the end of the half queue.
-    pub fn mark_moved(&self, half: HalfMessageAndOriginalOffsets, end: i64) -> bool {
+    pub fn mark_moved(&self, half: HalfMessageOffsets, end: i64) -> bool {
         let mut table = self.table.lock();
         table.half_states.half_queue_max_offset = table.half_states.half_queue_max_offset.max(end);
 
@@ -504,7 +492,7 @@ impl HalfMessageTable {
     }
 
     /// Undoes [`Self::mark_moved`], unless the producer has decided in between.
-    pub fn reopen(&self, half: HalfMessageAndOriginalOffsets) {
+    pub fn reopen(&self, half: HalfMessageOffsets) {
         let mut table = self.table.lock();
         if table.half_states.get(half.queue_offset) == HalfMessageState::Moved {
             table.restore_state(half.queue_offset, HalfMessageState::Open);
@@ -555,9 +543,9 @@ impl HalfMessageTable {
     /// the op message of each half message below them.
     pub fn advance(
         &self,
-        ends: TransactionQueueMaxOffsets,
+        ends: TransactionQueueEnds,
         durable_position: u64,
-    ) -> Option<HalfAndOpConsumerOffsets> {
+    ) -> Option<TransactionConsumerOffsets> {
         let mut table = self.table.lock();
         if !table.is_loaded {
             return None;
@@ -594,7 +582,7 @@ impl HalfMessageTable {
             op = checkpoint_op;
         }
 
-        let offsets = HalfAndOpConsumerOffsets { half, op };
+        let offsets = TransactionConsumerOffsets { half, op };
         let has_changed = table.committed_offsets != offsets;
         table.committed_offsets = offsets;
         has_changed.then_some(offsets)
@@ -607,15 +595,15 @@ mod tests {
 
     const END: i64 = 2 * REMEMBERED;
 
-    fn half(queue_offset: i64) -> HalfMessageAndOriginalOffsets {
-        HalfMessageAndOriginalOffsets {
+    fn half(queue_offset: i64) -> HalfMessageOffsets {
+        HalfMessageOffsets {
             queue_offset,
             original_queue_offset: queue_offset,
         }
     }
 
-    fn copy(queue_offset: i64, origin_offset: i64) -> HalfMessageAndOriginalOffsets {
-        HalfMessageAndOriginalOffsets {
+    fn copy(queue_offset: i64, origin_offset: i64) -> HalfMessageOffsets {
+        HalfMessageOffsets {
             queue_offset,
             original_queue_offset: origin_offset,
         }
@@ -625,13 +613,13 @@ mod tests {
         let table = HalfMessageTable::default();
         let generation = table.invalidate();
         assert!(table.replace(
-            HalfMessageTableLoader::new(HalfAndOpConsumerOffsets { half, op: 0 }, END),
+            HalfMessageTableLoader::new(TransactionConsumerOffsets { half, op: 0 }, END),
             generation
         ));
         table
     }
 
-    fn now(finish: FinishHalfMessageOutcome) -> HalfMessageStateUndoRecord {
+    fn now(finish: FinishHalfMessageOutcome) -> FinishUndoRecord {
         match finish {
             FinishHalfMessageOutcome::Now(undo) => undo,
             other => panic!("{other:?}"),
@@ -639,7 +627,7 @@ mod tests {
     }
 
     #[test]
-    fn fates_are_found_again_across_words() {
+    fn states_are_read_back_across_word_boundaries() {
         let mut half_states = HalfMessageStateBitmap::new(REMEMBERED + 70, 264);
         let all = [
             HalfMessageState::Finished,
@@ -673,7 +661,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_commit_is_recognised_and_a_failed_one_is_taken_back() {
+    fn a_duplicate_commit_is_detected_and_a_failed_one_is_undone() {
         let table = known(0);
         let undo = now(table.finish(half(0), END));
         assert_eq!(
@@ -688,13 +676,13 @@ mod tests {
     }
 
     #[test]
-    fn what_a_slave_sent_to_another_master_is_not_committed_here() {
+    fn escaped_half_messages_are_not_committed_again() {
         let table = HalfMessageTable::default();
         // The master died with 10 as its committed offset. The slave has sent everything below 13.
         table.record_escaped(10..13);
         let generation = table.invalidate();
         let mut reading =
-            HalfMessageTableLoader::new(HalfAndOpConsumerOffsets { half: 13, op: 0 }, END);
+            HalfMessageTableLoader::new(TransactionConsumerOffsets { half: 13, op: 0 }, END);
         reading.op(11, HalfMessageState::Moved);
         assert_eq!(
             reading.finish_escaped(table.escaped_offsets()[0].clone()),
@@ -715,10 +703,10 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_counts_although_the_op_of_a_check_follows_it() {
+    fn a_commit_takes_effect_although_the_op_of_a_check_follows_it() {
         let table = HalfMessageTable::default();
         let generation = table.invalidate();
-        let mut reading = HalfMessageTableLoader::new(HalfAndOpConsumerOffsets::default(), END);
+        let mut reading = HalfMessageTableLoader::new(TransactionConsumerOffsets::default(), END);
         reading.op(0, HalfMessageState::Finished);
         reading.op(0, HalfMessageState::Moved);
         assert!(table.replace(reading, generation));
@@ -750,7 +738,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_moved_may_still_be_committed_once() {
+    fn a_moved_half_message_can_still_be_committed_once() {
         let table = known(0);
         assert!(table.mark_moved(half(0), END));
         assert!(table.open(0, 1, 9).is_empty());
@@ -779,7 +767,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_what_the_op_messages_say() {
+    fn the_table_is_loaded_from_the_op_messages() {
         let table = HalfMessageTable::default();
         assert_eq!(
             table.finish(half(3), END),
@@ -789,7 +777,7 @@ mod tests {
         let late = table.invalidate();
         let generation = table.invalidate();
         let mut reading =
-            HalfMessageTableLoader::new(HalfAndOpConsumerOffsets { half: 2, op: 1 }, END);
+            HalfMessageTableLoader::new(TransactionConsumerOffsets { half: 2, op: 1 }, END);
         for (offset, half_state) in [
             (1, HalfMessageState::Finished),
             (2, HalfMessageState::Moved),
@@ -800,7 +788,7 @@ mod tests {
         }
 
         assert!(!table.replace(
-            HalfMessageTableLoader::new(HalfAndOpConsumerOffsets::default(), END),
+            HalfMessageTableLoader::new(TransactionConsumerOffsets::default(), END),
             late
         ));
         assert!(table.replace(reading, generation));
@@ -822,7 +810,7 @@ mod tests {
     }
 
     #[test]
-    fn a_decision_about_an_original_outside_of_the_table_counts_for_its_copy() {
+    fn a_decision_about_an_original_outside_of_the_table_applies_to_its_copy() {
         let last = END - 1;
         let table = known(last);
         now(table.finish_undecided(half(0), END));
@@ -834,9 +822,9 @@ mod tests {
     }
 
     #[test]
-    fn offsets_are_committed_when_what_finished_the_messages_is_safe() {
+    fn offsets_are_committed_once_the_op_messages_are_durable() {
         let table = known(0);
-        let ends = |op_queue, half_queue, commit_log| TransactionQueueMaxOffsets {
+        let ends = |op_queue, half_queue, commit_log| TransactionQueueEnds {
             op_queue,
             half_queue,
             commit_log,
@@ -850,7 +838,7 @@ mod tests {
         assert_eq!(table.advance(ends(1, 2, 300), 300), None);
         assert_eq!(
             table.advance(ends(1, 2, 300), 300),
-            Some(HalfAndOpConsumerOffsets { half: 1, op: 0 }),
+            Some(TransactionConsumerOffsets { half: 1, op: 0 }),
             "the op queue may name the second one, which is open"
         );
 
@@ -860,7 +848,7 @@ mod tests {
         }
         assert_eq!(
             table.advance(ends(2, 2, 400), 400),
-            Some(HalfAndOpConsumerOffsets { half: 2, op: 2 })
+            Some(TransactionConsumerOffsets { half: 2, op: 2 })
         );
     }
 

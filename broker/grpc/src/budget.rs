@@ -34,21 +34,21 @@ const SLICE_BYTES: usize = 128 << 10;
 const OVERDRAFT_PAUSE: Duration = Duration::from_millis(20);
 
 /// The memory accounting that all calls of one connection share.
-pub(crate) struct GrpcConnectionMemoryBudget {
+pub(crate) struct ConnectionBudget {
     memory: MemoryBudget,
     /// Size limit for one request message.
     pub(crate) max_request_bytes: usize,
     waiting_call_permits: Semaphore,
     /// The responses that hold memory. Entries of finished responses are removed lazily.
-    monitored_responses: Mutex<Vec<(Weak<ResponseSentBytesCounter>, SlowPeerDetector)>>,
+    monitored_responses: Mutex<Vec<(Weak<SentBytesCounter>, SlowPeerDetector)>>,
     has_monitored_responses: AtomicBool,
     pub(crate) is_authenticated: AtomicBool,
 }
 
 /// Counts the bytes of a response that were handed to HTTP/2 since the last progress review.
-type ResponseSentBytesCounter = AtomicUsize;
+type SentBytesCounter = AtomicUsize;
 
-impl GrpcConnectionMemoryBudget {
+impl ConnectionBudget {
     pub(crate) fn new(memory: MemoryBudget, max_request_bytes: usize) -> Self {
         Self {
             memory,
@@ -78,7 +78,7 @@ impl GrpcConnectionMemoryBudget {
     }
 
     /// Wraps a response body, and counts it in the memory budget if it `may_be_long`.
-    pub(crate) fn count<B>(&self, may_be_long: bool, body: B) -> MemoryAccountedResponseBody<B> {
+    pub(crate) fn count<B>(&self, may_be_long: bool, body: B) -> AccountedBody<B> {
         let memory_tracker = may_be_long.then(|| {
             let sent_bytes = Arc::default();
             let mut responses = self.monitored_responses.lock();
@@ -88,7 +88,7 @@ impl GrpcConnectionMemoryBudget {
             responses.push((Arc::downgrade(&sent_bytes), SlowPeerDetector::default()));
             self.has_monitored_responses.store(true, Relaxed);
 
-            GrpcResponseMemoryTracker {
+            ResponseTracker {
                 pool: self.memory.responses.clone(),
                 sent_bytes,
                 chunk_remainder: Bytes::new(),
@@ -96,7 +96,7 @@ impl GrpcConnectionMemoryBudget {
             }
         });
 
-        MemoryAccountedResponseBody {
+        AccountedBody {
             body,
             memory_tracker,
         }
@@ -139,32 +139,32 @@ impl GrpcConnectionMemoryBudget {
 }
 
 /// A response whose encoded messages are counted until they are written.
-pub(crate) struct MemoryAccountedResponseBody<B> {
+pub(crate) struct AccountedBody<B> {
     body: B,
-    memory_tracker: Option<GrpcResponseMemoryTracker>,
+    memory_tracker: Option<ResponseTracker>,
 }
 
-struct GrpcResponseMemoryTracker {
+struct ResponseTracker {
     pool: MemoryPool,
-    sent_bytes: Arc<ResponseSentBytesCounter>,
+    sent_bytes: Arc<SentBytesCounter>,
     /// The part of the current chunk that has not been handed to HTTP/2 yet.
     chunk_remainder: Bytes,
     backpressure_sleep: Option<Pin<Box<Sleep>>>,
 }
 
 /// A chunk that keeps its response monitored for stalls, even after the body has ended.
-struct StallMonitoredResponseChunk {
+struct MonitoredChunk {
     bytes: Bytes,
-    _sent_bytes: Arc<ResponseSentBytesCounter>,
+    _sent_bytes: Arc<SentBytesCounter>,
 }
 
-impl AsRef<[u8]> for StallMonitoredResponseChunk {
+impl AsRef<[u8]> for MonitoredChunk {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for MemoryAccountedResponseBody<B> {
+impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for AccountedBody<B> {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -200,13 +200,10 @@ impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for MemoryAccounted
             };
             tracker.chunk_remainder = match frame.into_data() {
                 Ok(bytes) if bytes.len() <= SMALL_BYTES => bytes,
-                Ok(bytes) => tracker
-                    .pool
-                    .charge(bytes.len())
-                    .attach(StallMonitoredResponseChunk {
-                        bytes,
-                        _sent_bytes: Arc::clone(&tracker.sent_bytes),
-                    }),
+                Ok(bytes) => tracker.pool.charge(bytes.len()).attach(MonitoredChunk {
+                    bytes,
+                    _sent_bytes: Arc::clone(&tracker.sent_bytes),
+                }),
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             };
         }
@@ -221,8 +218,7 @@ impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for MemoryAccounted
     }
 
     fn is_end_stream(&self) -> bool {
-        let has_remainder =
-            |tracker: &GrpcResponseMemoryTracker| !tracker.chunk_remainder.is_empty();
+        let has_remainder = |tracker: &ResponseTracker| !tracker.chunk_remainder.is_empty();
         self.body.is_end_stream() && !self.memory_tracker.as_ref().is_some_and(has_remainder)
     }
 }
@@ -240,17 +236,15 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     /// A budget with 3 MiB each for requests and responses, and 1 MiB for waiting calls.
-    fn connection() -> GrpcConnectionMemoryBudget {
-        GrpcConnectionMemoryBudget::new(MemoryBudget::new(8 * MIB), 0)
+    fn connection() -> ConnectionBudget {
+        ConnectionBudget::new(MemoryBudget::new(8 * MIB), 0)
     }
 
-    fn response(
-        connection: &GrpcConnectionMemoryBudget,
-    ) -> MemoryAccountedResponseBody<Full<Bytes>> {
+    fn response(connection: &ConnectionBudget) -> AccountedBody<Full<Bytes>> {
         connection.count(true, Full::new(vec![0; 4 * MIB].into()))
     }
 
-    async fn is_closed_within(connection: &GrpcConnectionMemoryBudget, time: Duration) -> bool {
+    async fn is_closed_within(connection: &ConnectionBudget, time: Duration) -> bool {
         let mut review = None;
         let stalled = poll_fn(|cx| connection.poll_stalled(cx, &mut review));
         tokio::time::timeout(time, stalled).await.is_ok()
@@ -297,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn only_as_many_calls_wait_as_there_is_room_for_their_beginnings() {
+    fn waiting_calls_are_limited_by_the_memory_for_their_windows() {
         let connection = connection();
         let others = connection.memory.requests.charge(3 * MIB);
         let mut waiting = Vec::new();

@@ -21,7 +21,7 @@ use runtime::sync::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
-use crate::budget::{CALL_WINDOW, CONNECTION_WINDOW, GrpcConnectionMemoryBudget};
+use crate::budget::{CALL_WINDOW, CONNECTION_WINDOW, ConnectionBudget};
 use crate::service::{GrpcAuthenticationError, GrpcCallContext, MessagingService};
 use crate::wire::{self, GrpcError, GrpcRequestStream, GrpcResponseBody};
 
@@ -102,7 +102,7 @@ pub async fn serve<S, A, F, IO>(
 
         let _ = stream.set_nodelay(true);
         let handshake = accept(stream, peer);
-        let budget = Arc::new(GrpcConnectionMemoryBudget::new(
+        let budget = Arc::new(ConnectionBudget::new(
             limits.memory.clone(),
             limits.max_request_bytes,
         ));
@@ -152,9 +152,9 @@ struct ShutdownSignal {
 /// Collects the newly started calls of one connection. They run in the connection's own task: most
 /// of them wait only briefly, and spawning a task for each would cost more than the call.
 #[derive(Clone, Default)]
-struct InlineGrpcCallExecutor(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
+struct InlineExecutor(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
 
-impl<F: Future<Output = ()> + Send + 'static> Executor<F> for InlineGrpcCallExecutor {
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for InlineExecutor {
     fn execute(&self, call: F) {
         self.0.lock().push(Box::pin(call));
     }
@@ -168,7 +168,7 @@ async fn serve_connection<
     stream: IO,
     peer: SocketAddr,
     max_requests: u32,
-    budget: Arc<GrpcConnectionMemoryBudget>,
+    budget: Arc<ConnectionBudget>,
     service: Arc<S>,
     shutdown: ShutdownSignal,
 ) {
@@ -186,7 +186,7 @@ async fn serve_connection<
         }
     });
 
-    let new_calls = InlineGrpcCallExecutor::default();
+    let new_calls = InlineExecutor::default();
     let mut builder = http2::Builder::new(new_calls.clone());
     builder
         .timer(TokioTimer::new())
@@ -264,7 +264,7 @@ async fn refuse(
 async fn handle_call<S: MessagingService>(
     service: Arc<S>,
     peer: Arc<SocketAddr>,
-    budget: &Arc<GrpcConnectionMemoryBudget>,
+    budget: &Arc<ConnectionBudget>,
     request: hyper::Request<Incoming>,
 ) -> Result<wire::GrpcHttpResponse, GrpcError> {
     let (head, body) = request.into_parts();

@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_account_and_the_signature_are_found() {
+    fn the_access_key_and_signature_are_parsed_from_the_headers() {
         let read = |authorization: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(AUTHORIZATION, authorization.parse().unwrap());

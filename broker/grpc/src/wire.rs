@@ -16,7 +16,7 @@ use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use memory::{MemoryReservation, SMALL_BYTES, STALL_TIMEOUT, SlowPeerDetector};
 use prost::Message;
 
-use crate::budget::{GrpcConnectionMemoryBudget, REVIEW_INTERVAL};
+use crate::budget::{ConnectionBudget, REVIEW_INTERVAL};
 use crate::message::{HeartbeatResponse, Status, TelemetryCommand};
 
 /// Commands for a client.
@@ -82,7 +82,7 @@ pub struct GrpcRequestStream {
     body: Incoming,
     /// Received bytes that have not been decoded yet.
     buffer: BytesMut,
-    budget: Arc<GrpcConnectionMemoryBudget>,
+    budget: Arc<ConnectionBudget>,
     /// The memory reserved for the latest message, if it did not arrive in one piece.
     memory: Option<MemoryReservation>,
     /// Size limit for one message.
@@ -90,11 +90,7 @@ pub struct GrpcRequestStream {
 }
 
 impl GrpcRequestStream {
-    pub(crate) fn new(
-        body: Incoming,
-        budget: Arc<GrpcConnectionMemoryBudget>,
-        max_bytes: usize,
-    ) -> Self {
+    pub(crate) fn new(body: Incoming, budget: Arc<ConnectionBudget>, max_bytes: usize) -> Self {
         Self {
             body,
             max_message_bytes: max_bytes,
@@ -400,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn any_text_of_a_failure_fits_into_a_header() {
+    fn any_error_message_is_encoded_as_a_valid_header() {
         let mut headers = HeaderMap::new();
         GrpcError::internal("100 % \u{e9}\n").write(&mut headers);
         assert_eq!(headers["grpc-status"], "13");

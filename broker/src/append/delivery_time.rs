@@ -14,14 +14,14 @@ pub(crate) const TIMER_PROPERTIES: &[&str] =
 
 /// The settings for delivery times.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct TimerDeliveryTimeLimits {
+pub(crate) struct DeliveryTimeLimits {
     /// `timerPrecisionMs`.
     pub(crate) precision_ms: i64,
     /// `timerMaxDelaySec`, in ms.
     pub(crate) max_delay_ms: i64,
 }
 
-impl TimerDeliveryTimeLimits {
+impl DeliveryTimeLimits {
     pub(crate) fn new(broker: &BrokerState, config: &BrokerConfig) -> Self {
         Self {
             precision_ms: broker.timers.settings().precision_ms,
@@ -36,10 +36,10 @@ pub(crate) struct IllegalDeliveryTime;
 
 /// Returns the time of the message's timer slot (`TIMER_OUT_MS`), or `None` if the message is
 /// delivered at once (upstream `HookUtils.transformTimerMessage`).
-pub(crate) fn out_ms(
+pub(crate) fn delivery_slot_ms(
     properties: &[u8],
     now: i64,
-    limits: &TimerDeliveryTimeLimits,
+    limits: &DeliveryTimeLimits,
 ) -> Result<Option<i64>, IllegalDeliveryTime> {
     // A client is resending a delivered message with all its properties.
     if find_property(properties, TIMER_OUT_MS).is_some() {
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     const NOW: i64 = 1_797_550_880_095;
-    const RULES: TimerDeliveryTimeLimits = TimerDeliveryTimeLimits {
+    const RULES: DeliveryTimeLimits = DeliveryTimeLimits {
         precision_ms: 1000,
         max_delay_ms: 259_200_000,
     };
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slot_of_a_message_is_over_when_its_time_has_come() {
+    fn the_timer_slot_of_a_message_ends_by_its_delivery_time() {
         for (pairs, expected) in [
             // The expected value comes from a 5.3.3 broker.
             (
@@ -194,7 +194,7 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                out_ms(&properties(pairs), NOW, &RULES),
+                delivery_slot_ms(&properties(pairs), NOW, &RULES),
                 expected,
                 "{pairs:?}"
             );
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recall_handle_is_read_back_and_nothing_else_is() {
+    fn recall_handles_round_trip_and_malformed_ones_are_rejected() {
         let handle = RecallHandle {
             topic: "T".to_owned(),
             broker_name: "broker-a".to_owned(),

@@ -161,7 +161,7 @@ impl GroupCommit {
     /// Requests that the caller's appended records are written with the next batch. The request
     /// stands even if this future is cancelled after its first poll.
     ///
-    /// This may return before the write. Only [`ResponseDurabilityRequirement::wait`] confirms it.
+    /// This may return before the write. Only [`DurabilityRequirement::wait`] confirms it.
     pub(crate) async fn write(self: &Arc<Self>) {
         let mut is_enqueued = false;
         std::future::poll_fn(|cx| {
@@ -257,7 +257,7 @@ impl GroupCommitBatch {
 
 /// The position and ack level that the log must reach before a request gets its response.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ResponseDurabilityRequirement {
+pub(crate) struct DurabilityRequirement {
     pub(crate) ack_level: SendAckLevel,
     /// End of the request's records.
     pub(crate) end_phy_offset: u64,
@@ -265,7 +265,7 @@ pub(crate) struct ResponseDurabilityRequirement {
     pub(crate) pending_ack_table_epoch: u64,
 }
 
-impl ResponseDurabilityRequirement {
+impl DurabilityRequirement {
     /// Returns the requirement of a request that has appended nothing.
     pub(crate) fn nothing(broker: &BrokerState) -> Self {
         Self {

@@ -6,7 +6,7 @@
 //! `EndTransactionProcessor`.
 
 use broker_core::metadata::topic::TRANS_HALF_TOPIC;
-use broker_core::transaction::{HalfMessageAndOriginalOffsets, HalfMessageState};
+use broker_core::transaction::{HalfMessageOffsets, HalfMessageState};
 use protocol::message::{
     MessageRecordView, find_property, property, push_property, remove_property, set_property,
     sys_flag,
@@ -53,7 +53,7 @@ pub(crate) fn prepare(properties: &mut Vec<u8>, topic: &str, queue_id: i32) {
 
 /// The field of an END_TRANSACTION that differs from its half message. The texts are upstream's.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum EndTransactionFieldMismatch {
+pub(crate) enum HalfMessageMismatch {
     #[error("The producer group wrong")]
     ProducerGroup,
     #[error("The transaction state table offset wrong")]
@@ -70,7 +70,7 @@ pub(crate) struct HalfMessage<'a> {
     pub(crate) real_topic: &'a str,
     pub(crate) queue_id: i32,
     pub(crate) producer_group: &'a str,
-    pub(crate) offset: HalfMessageAndOriginalOffsets,
+    pub(crate) offset: HalfMessageOffsets,
     /// How many times the producer was asked; `None` if never.
     check_times: Option<i32>,
 }
@@ -103,7 +103,7 @@ impl<'a> HalfMessage<'a> {
             real_topic: text(property::REAL_TOPIC)?,
             queue_id: i32::try_from(number(property::REAL_QID)?).ok()?,
             producer_group: text(property::PGROUP).unwrap_or_default(),
-            offset: HalfMessageAndOriginalOffsets {
+            offset: HalfMessageOffsets {
                 queue_offset: record.queue_offset,
                 original_queue_offset: original_offset.unwrap_or(record.queue_offset),
             },
@@ -128,13 +128,13 @@ impl<'a> HalfMessage<'a> {
         group: &str,
         tran_state_table_offset: i64,
         commit_log_offset: i64,
-    ) -> Result<(), EndTransactionFieldMismatch> {
+    ) -> Result<(), HalfMessageMismatch> {
         if self.producer_group != group {
-            Err(EndTransactionFieldMismatch::ProducerGroup)
+            Err(HalfMessageMismatch::ProducerGroup)
         } else if self.record.queue_offset != tran_state_table_offset {
-            Err(EndTransactionFieldMismatch::QueueOffset)
+            Err(HalfMessageMismatch::QueueOffset)
         } else if self.record.physical_offset != commit_log_offset {
-            Err(EndTransactionFieldMismatch::CommitLogOffset)
+            Err(HalfMessageMismatch::CommitLogOffset)
         } else {
             Ok(())
         }
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_half_message_remembers_where_it_goes() {
+    fn a_half_message_keeps_its_real_topic_and_queue() {
         let bytes = half("REAL_TOPIC\u{1}from before\u{2}", 0);
         let half = HalfMessage::parse(&bytes).unwrap();
         assert_eq!(
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_knows_the_first_half_message() {
+    fn a_copy_keeps_the_offset_of_the_original_half_message() {
         let bytes = half("", 0);
         let first = HalfMessage::parse(&bytes).unwrap();
         let properties = first.copied_properties(Some(1));

@@ -10,11 +10,11 @@ use broker_core::metadata::topic::{LEASE_TOPIC, SCHEDULE_TOPIC, Topic, perm};
 use protocol::message::{MessageRecordView, set_property};
 use smallvec::SmallVec;
 use store::{
-    AppendPriorityOnFullDisk, AppendResult, ConsumeQueue, MessageStore, PutError, PutMessage,
-    TIMER_TOPIC, TagsCode,
+    AppendPriority, AppendResult, ConsumeQueue, MessageStore, PutError, PutMessage, TIMER_TOPIC,
+    TagsCode,
 };
 
-use super::delivery_time::{TimerDeliveryTimeLimits, out_ms, set_target};
+use super::delivery_time::{DeliveryTimeLimits, delivery_slot_ms, set_target};
 use super::properties::{scan, tags_code};
 
 /// A message that the broker stores itself, with all its properties.
@@ -110,7 +110,7 @@ pub(crate) fn append_inner(
     broker: &BrokerState,
     messages: &[BrokerProducedMessage<'_>],
 ) -> Result<AppendResult, PutError> {
-    let mut placements: SmallVec<[StoredQueueAndProperties<'_>; 4]> = SmallVec::new();
+    let mut placements: SmallVec<[MessagePlacement<'_>; 4]> = SmallVec::new();
     for message in messages {
         placements.push(place(broker, message)?);
     }
@@ -134,11 +134,11 @@ pub(crate) fn append_inner(
             keys: placement.keys,
         })
         .collect();
-    append(&broker.store, AppendPriorityOnFullDisk::FollowUp, &puts)
+    append(&broker.store, AppendPriority::FollowUp, &puts)
 }
 
 /// The queue and the properties under which a message is stored.
-struct StoredQueueAndProperties<'a> {
+struct MessagePlacement<'a> {
     queue: Arc<ConsumeQueue>,
     properties: Cow<'a, [u8]>,
     tags_code: TagsCode,
@@ -151,7 +151,7 @@ struct StoredQueueAndProperties<'a> {
 fn place<'a>(
     broker: &BrokerState,
     message: &BrokerProducedMessage<'a>,
-) -> Result<StoredQueueAndProperties<'a>, PutError> {
+) -> Result<MessagePlacement<'a>, PutError> {
     let scanned = scan(message.properties.as_bytes());
     let mut properties = Cow::Borrowed(message.properties.as_bytes());
     let levels = broker.schedule.levels();
@@ -179,7 +179,7 @@ fn place<'a>(
         (queue, tags)
     };
 
-    Ok(StoredQueueAndProperties {
+    Ok(MessagePlacement {
         queue,
         properties,
         tags_code,
@@ -202,8 +202,8 @@ fn timer_slot_of(
         return Ok(None);
     }
 
-    let limits = TimerDeliveryTimeLimits::new(broker, &broker.node.config());
-    out_ms(
+    let limits = DeliveryTimeLimits::new(broker, &broker.node.config());
+    delivery_slot_ms(
         message.properties.as_bytes(),
         broker.node.clock.now_ms(),
         &limits,
@@ -214,7 +214,7 @@ fn timer_slot_of(
 /// Appends either all messages or none.
 pub(crate) fn append(
     store: &MessageStore,
-    priority: AppendPriorityOnFullDisk,
+    priority: AppendPriority,
     messages: &[PutMessage<'_>],
 ) -> Result<AppendResult, PutError> {
     match store.append_with(priority, messages) {

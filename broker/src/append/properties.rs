@@ -20,7 +20,7 @@ pub(crate) const LIGHT_QUEUE_PROPERTIES: &[&str] = &[QUEUES_PROPERTY, QUEUE_OFFS
 /// The properties of a message that the broker acts on. Text values are given as byte ranges within
 /// the encoded properties.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ScannedMessageProperties {
+pub(crate) struct ScannedProperties {
     pub(crate) tags: Range<usize>,
     pub(crate) keys: Range<usize>,
     pub(crate) unique_key: Range<usize>,
@@ -41,16 +41,12 @@ pub(crate) struct ScannedMessageProperties {
 /// Caches the scan results of a connection's latest messages, by property layout. A producer
 /// repeats the same properties in each message, except for a few values.
 #[derive(Debug, Default)]
-pub(crate) struct MessagePropertyScanCache([(Option<NonZeroU32>, ScannedMessageProperties); 4]);
+pub(crate) struct PropertyScanCache([(Option<NonZeroU32>, ScannedProperties); 4]);
 
-impl MessagePropertyScanCache {
+impl PropertyScanCache {
     /// Like [`scan`], but returns the cached result if `layout` is known. See
     /// `SendHeader::append_properties` for layouts.
-    pub(crate) fn scan(
-        &mut self,
-        layout: Option<NonZeroU32>,
-        bytes: &[u8],
-    ) -> ScannedMessageProperties {
+    pub(crate) fn scan(&mut self, layout: Option<NonZeroU32>, bytes: &[u8]) -> ScannedProperties {
         let Some(layout_id) = layout else {
             return scan(bytes);
         };
@@ -73,9 +69,9 @@ impl MessagePropertyScanCache {
 /// Finds the properties that the broker acts on, in one pass.
 ///
 /// The result for UNIQ_KEY, KEYS and TAGS must depend only on their positions and not on their
-/// values, because [`MessagePropertyScanCache`] reuses it for other values.
-pub(crate) fn scan(bytes: &[u8]) -> ScannedMessageProperties {
-    let mut scanned = ScannedMessageProperties::default();
+/// values, because [`PropertyScanCache`] reuses it for other values.
+pub(crate) fn scan(bytes: &[u8]) -> ScannedProperties {
+    let mut scanned = ScannedProperties::default();
     let mut name_start = 0;
 
     while name_start < bytes.len() {
@@ -190,7 +186,7 @@ pub(crate) fn was_half_message(properties: &[u8]) -> bool {
 pub(crate) fn inheritable(batch: &[u8]) -> Vec<u8> {
     let mut kept = Vec::new();
     for entry in batch.split_inclusive(|byte| *byte == PROPERTY_SEPARATOR) {
-        if !entry.starts_with(b"WAIT\x01") && scan(entry) == ScannedMessageProperties::default() {
+        if !entry.starts_with(b"WAIT\x01") && scan(entry) == ScannedProperties::default() {
             kept.extend_from_slice(entry);
         }
     }

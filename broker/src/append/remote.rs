@@ -10,7 +10,7 @@ use protocol::{RemotingCommand, request_code};
 
 /// The master of another broker group that accepts writes to a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct RemoteEscapeDestination {
+pub(crate) struct EscapeDestination {
     pub(crate) broker_name: String,
     pub(crate) address: String,
     queue_count: i32,
@@ -21,8 +21,8 @@ pub(crate) struct RemoteEscapeDestination {
 /// The list is sorted by broker name, but starts at the first name after `own_name` and wraps
 /// around: group `b` gets `[c, d, a]`. That way, groups that have lost their masters do not all
 /// pick the same destination.
-pub(crate) fn destinations(route: &TopicRouteData, own_name: &str) -> Vec<RemoteEscapeDestination> {
-    let mut masters: Vec<RemoteEscapeDestination> = route
+pub(crate) fn destinations(route: &TopicRouteData, own_name: &str) -> Vec<EscapeDestination> {
+    let mut masters: Vec<EscapeDestination> = route
         .queue_datas
         .iter()
         .filter(|queues| queues.broker_name != own_name)
@@ -37,7 +37,7 @@ pub(crate) fn destinations(route: &TopicRouteData, own_name: &str) -> Vec<Remote
 
 /// Returns the master of the broker group that hosts `queues`, or `None` if the queues are not
 /// writable or the group has no master.
-fn writable_master(route: &TopicRouteData, queues: &QueueData) -> Option<RemoteEscapeDestination> {
+fn writable_master(route: &TopicRouteData, queues: &QueueData) -> Option<EscapeDestination> {
     let is_writable = perm::is_writable(queues.perm) && queues.write_queue_nums > 0;
     if !is_writable {
         return None;
@@ -47,7 +47,7 @@ fn writable_master(route: &TopicRouteData, queues: &QueueData) -> Option<RemoteE
         .broker_datas
         .iter()
         .find(|group| group.broker_name == queues.broker_name)?;
-    Some(RemoteEscapeDestination {
+    Some(EscapeDestination {
         broker_name: queues.broker_name.clone(),
         address: group.broker_addrs.get(&MASTER_ID)?.clone(),
         queue_count: queues.write_queue_nums,
@@ -58,7 +58,7 @@ fn writable_master(route: &TopicRouteData, queues: &QueueData) -> Option<RemoteE
 /// to the same queue there.
 pub(crate) fn request(
     message: &EscapeMessage<'_>,
-    destination: &RemoteEscapeDestination,
+    destination: &EscapeDestination,
     inner_group: &str,
     max_reconsume_times: Option<i32>,
 ) -> RemotingCommand {
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_go_to_masters_of_other_groups_that_take_them() {
+    fn destinations_are_the_writable_masters_of_other_groups() {
         let mut route = TopicRouteData::default();
         for (name, perm, ids) in [
             ("d", 6, &[0, 1][..]),

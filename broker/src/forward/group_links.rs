@@ -13,7 +13,7 @@ use runtime::sync::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::{MasterForwardingConnection, check_running, master_in, master_of, unavailable};
+use super::{MasterLink, check_running, master_in, master_of, unavailable};
 use crate::request_error::RequestError;
 
 /// How often to try to reach a master. gRPC clients retry a send immediately and only twice, so the
@@ -33,7 +33,7 @@ const CONNECTIONS_PER_LINK: usize = 4;
 /// clients share.
 pub(crate) struct GroupLinkPool {
     permits: Arc<Semaphore>,
-    shared: MasterConnectionsByBrokerName,
+    shared: GroupLinks,
 }
 
 impl GroupLinkPool {
@@ -42,20 +42,20 @@ impl GroupLinkPool {
         let links = connections.unwrap_or(0) / CONNECTIONS_PER_LINK;
         Arc::new(Self {
             permits: Arc::new(Semaphore::new(links)),
-            shared: MasterConnectionsByBrokerName::default(),
+            shared: GroupLinks::default(),
         })
     }
 }
 
 /// Links by broker name, each with the time of its last comparison with the route.
 #[derive(Default)]
-pub(crate) struct MasterConnectionsByBrokerName {
-    links: Mutex<HashMap<String, (Arc<MasterForwardingConnection>, Instant)>>,
+pub(crate) struct GroupLinks {
+    links: Mutex<HashMap<String, (Arc<MasterLink>, Instant)>>,
     /// Set if the links belong to one client.
     pool: Option<Arc<GroupLinkPool>>,
 }
 
-impl MasterConnectionsByBrokerName {
+impl GroupLinks {
     pub(crate) fn for_client(pool: &Arc<GroupLinkPool>) -> Self {
         Self {
             links: Mutex::default(),
@@ -73,7 +73,7 @@ impl MasterConnectionsByBrokerName {
         broker: &Arc<BrokerState>,
         topic: &str,
         group: &str,
-    ) -> Result<Arc<MasterForwardingConnection>, RequestError> {
+    ) -> Result<Arc<MasterLink>, RequestError> {
         for _ in 0..ATTEMPTS {
             check_running(broker, Instant::now())?;
             if let Some(link) = self.current(broker, topic, group) {
@@ -97,14 +97,9 @@ impl MasterConnectionsByBrokerName {
 
     /// Returns the link to this address, which may not be connected yet. Concurrent calls get the
     /// same link.
-    fn link_to(
-        &self,
-        broker: &BrokerState,
-        group: &str,
-        address: String,
-    ) -> Arc<MasterForwardingConnection> {
+    fn link_to(&self, broker: &BrokerState, group: &str, address: String) -> Arc<MasterLink> {
         let mut links = self.links.lock();
-        let is_usable = |link: &Arc<MasterForwardingConnection>| {
+        let is_usable = |link: &Arc<MasterLink>| {
             let is_connecting = || link.connection.get().is_none();
             link.address == address
                 && !link.graceful_close_signal.is_cancelled()
@@ -114,7 +109,7 @@ impl MasterConnectionsByBrokerName {
 
         let link = existing_link.unwrap_or_else(|| {
             // With term 0, a former master at this address forwards the request to its successor.
-            let new_link = |address| MasterForwardingConnection::new(broker, group, 0, address);
+            let new_link = |address| MasterLink::new(broker, group, 0, address);
             let Some(pool) = &self.pool else {
                 return new_link(address);
             };
@@ -138,7 +133,7 @@ impl MasterConnectionsByBrokerName {
         broker: &Arc<BrokerState>,
         topic: &str,
         group: &str,
-    ) -> Option<Arc<MasterForwardingConnection>> {
+    ) -> Option<Arc<MasterLink>> {
         let mut links = self.links.lock();
         let (link, checked_at) = links.get_mut(group)?;
         if link.graceful_close_signal.is_cancelled() || link.connection().is_none() {

@@ -2,7 +2,7 @@
 //!
 //! Stock clients keep the address of a former master for up to 30 s. So a member that is not master
 //! forwards the requests that only the master serves, and holds them while there is no master. Each
-//! client gets its own [`MasterForwardingConnection`], which keeps the order of its requests and
+//! client gets its own [`MasterLink`], which keeps the order of its requests and
 //! carries the master's requests back to it. A request is forwarded once and never retried.
 //!
 //! A oneway request is forwarded as a oneway request, because a master delays such a request in
@@ -19,7 +19,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::node::role::{ReplicaRole, ReplicaRoleAndMasterInfo};
+use broker_core::node::role::{ReplicaRole, RoleState};
 use broker_core::node::{BrokerLifecyclePhase, MAX_FORWARDING_STALL};
 use futures::FutureExt as _;
 use memory::ConnectionLimit;
@@ -32,7 +32,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::group_links::{GroupLinkPool, MasterConnectionsByBrokerName};
+pub(crate) use self::group_links::{GroupLinkPool, GroupLinks};
 use crate::authorization::Principal;
 use crate::request_error::RequestError;
 
@@ -40,7 +40,7 @@ use crate::request_error::RequestError;
 pub(crate) const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
 /// The ext field that marks a request from another broker group, which is not forwarded again.
 pub(crate) const FORWARDED: &str = "passedOn";
-/// The bit of a header's flag that marks a request from a [`MasterForwardingConnection`]. Upstream uses bits 0 and
+/// The bit of a header's flag that marks a request from a [`MasterLink`]. Upstream uses bits 0 and
 /// 1, and ignores the others.
 pub(crate) const FLAG_FORWARDED: i32 = 1 << 8;
 /// The ext field of a forwarded request that has the term in which its receiver was master.
@@ -80,7 +80,7 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Says when a request is forwarded to the master, in a group that elects its master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ForwardToMasterPolicy {
+pub(crate) enum ForwardPolicy {
     /// Only the master serves the request.
     Always,
     /// Like `Always`, and a slave with a fixed role forwards the request too.
@@ -98,11 +98,11 @@ pub(crate) enum ForwardToMasterPolicy {
     IfUndecided,
 }
 
-impl ForwardToMasterPolicy {
+impl ForwardPolicy {
     /// Whether a request with this policy goes to the master, if it reaches a broker in `role`.
     /// `is_elected` says whether the group elects its master.
     #[inline]
-    fn applies_to(self, role: &ReplicaRoleAndMasterInfo, is_elected: bool) -> bool {
+    fn applies_to(self, role: &RoleState, is_elected: bool) -> bool {
         match self {
             Self::AlsoWithFixedRoles => is_elected || master_address(role).is_some(),
             Self::IfUndecided => is_elected && role.role == ReplicaRole::Undecided,
@@ -112,18 +112,17 @@ impl ForwardToMasterPolicy {
 }
 
 /// What happens to a request.
-pub(crate) enum ForwardToMasterDecision {
+pub(crate) enum ForwardDecision {
     /// This broker serves it, or refuses it if it cannot.
     Local,
     /// Decide again after this time. The client's later requests must not overtake this one.
     Hold(Duration),
-    Forward(Arc<MasterForwardingConnection>),
+    Forward(Arc<MasterLink>),
     Refuse(RequestError),
 }
 
 /// Receives a request that the master sends to a client, with the connection for the response.
-pub(crate) type MasterToClientRequestHandler =
-    Box<dyn Fn(&Arc<Connection>, RemotingCommand) + Send + Sync>;
+pub(crate) type MasterRequestHandler = Box<dyn Fn(&Arc<Connection>, RemotingCommand) + Send + Sync>;
 
 /// The client for which requests are forwarded.
 pub(crate) trait ForwardedRequestOrigin {
@@ -131,21 +130,21 @@ pub(crate) trait ForwardedRequestOrigin {
     fn id(&self) -> u64;
 
     /// Creates the handler for the requests that the master sends to this client.
-    fn request_handler(&self) -> MasterToClientRequestHandler;
+    fn request_handler(&self) -> MasterRequestHandler;
 }
 
 /// Decides which requests of one client are forwarded to the master, and owns the client's link.
 #[derive(Default)]
-pub(crate) struct PerClientMasterForwarder {
-    master_connection: Option<Arc<MasterForwardingConnection>>,
+pub(crate) struct ClientForwarder {
+    master_connection: Option<Arc<MasterLink>>,
     /// When the first and the last request of the current wait were held.
-    first_and_last_request_held_at: Option<(Instant, Instant)>,
+    hold_period: Option<(Instant, Instant)>,
     last_forwarded_at: Option<Instant>,
     /// Responses that a former master still owed at the last decision.
     old_master_pending_responses: usize,
 }
 
-impl PerClientMasterForwarder {
+impl ClientForwarder {
     /// Whether [`Self::decide`] is `Local` for every request. It takes no lock.
     #[inline]
     pub(crate) fn is_bypassed(&self, broker: &BrokerState) -> bool {
@@ -159,9 +158,9 @@ impl PerClientMasterForwarder {
         &mut self,
         broker: &BrokerState,
         client: &impl ForwardedRequestOrigin,
-        policy: ForwardToMasterPolicy,
+        policy: ForwardPolicy,
         sender_term: Option<u64>,
-    ) -> ForwardToMasterDecision {
+    ) -> ForwardDecision {
         let role = broker.node.role.current();
         let now = Instant::now();
         let is_elected = broker.node.elects_master();
@@ -170,37 +169,37 @@ impl PerClientMasterForwarder {
 
         // After a response from the master, a response from this slave's incomplete log would look
         // like a step back.
-        if is_elected && is_copying_log && policy == ForwardToMasterPolicy::IfUndecided {
+        if is_elected && is_copying_log && policy == ForwardPolicy::IfUndecided {
             return match self.hold_within(max_hold(broker) / 4, now) {
-                Some(delay) => ForwardToMasterDecision::Hold(delay),
-                None => ForwardToMasterDecision::Refuse(unavailable("this broker is catching up")),
+                Some(delay) => ForwardDecision::Hold(delay),
+                None => ForwardDecision::Refuse(unavailable("this broker is catching up")),
             };
         }
         if !policy.applies_to(&role, is_elected) || !can_name_clients(broker) {
-            return ForwardToMasterDecision::Local;
+            return ForwardDecision::Local;
         }
 
         let master = forwarding_target(broker, &role, sender_term);
         if let Some(delay) = self.retire_outdated_link(broker, role.term, master, now) {
-            return ForwardToMasterDecision::Hold(delay);
+            return ForwardDecision::Hold(delay);
         }
 
         if role.role == ReplicaRole::Master {
             return self.decide_as_master(broker, policy);
         }
         if let Err(refused) = check_running(broker, now) {
-            return ForwardToMasterDecision::Refuse(refused);
+            return ForwardDecision::Refuse(refused);
         }
 
         let mut is_connecting = false;
         if let Some(address) = master {
             let link = self.master_connection.get_or_insert_with(|| {
-                MasterForwardingConnection::open(broker, client, role.term, address.to_owned())
+                MasterLink::open(broker, client, role.term, address.to_owned())
             });
             if link.connection().is_some() {
-                self.first_and_last_request_held_at = None;
+                self.hold_period = None;
                 self.last_forwarded_at = Some(now);
-                return ForwardToMasterDecision::Forward(Arc::clone(link));
+                return ForwardDecision::Forward(Arc::clone(link));
             }
             is_connecting = link.connection.get().is_none();
             if !is_connecting {
@@ -211,24 +210,24 @@ impl PerClientMasterForwarder {
         // No link is open: hold the request, and then serve it here or reject it.
         let slave_may_serve = matches!(
             policy,
-            ForwardToMasterPolicy::IfReachable | ForwardToMasterPolicy::AfterHandover
+            ForwardPolicy::IfReachable | ForwardPolicy::AfterHandover
         );
         let can_serve = slave_may_serve && role.role == ReplicaRole::Slave && !is_copying_log;
-        if policy == ForwardToMasterPolicy::AfterHandover
+        if policy == ForwardPolicy::AfterHandover
             && let Some(delay) = self.hold_within(HANDOVER_TIME, now)
         {
-            return ForwardToMasterDecision::Hold(delay);
+            return ForwardDecision::Hold(delay);
         }
 
         let should_wait = is_connecting || (is_elected && !can_serve);
         let hold_delay = if should_wait { self.hold(broker) } else { None };
         match hold_delay {
-            Some(delay) => ForwardToMasterDecision::Hold(delay),
-            None if can_serve => ForwardToMasterDecision::Local,
-            None if is_elected => ForwardToMasterDecision::Refuse(unavailable(
+            Some(delay) => ForwardDecision::Hold(delay),
+            None if can_serve => ForwardDecision::Local,
+            None if is_elected => ForwardDecision::Refuse(unavailable(
                 "this broker does not lead its group, and cannot reach a master",
             )),
-            None => ForwardToMasterDecision::Refuse(RequestError::new(
+            None => ForwardDecision::Refuse(RequestError::new(
                 response_code::SLAVE_NOT_AVAILABLE,
                 "this broker is a slave, and cannot reach its master",
             )),
@@ -255,7 +254,7 @@ impl PerClientMasterForwarder {
         // Each response from the former master restarts the wait.
         let unanswered = link.unanswered_requests();
         if unanswered < self.old_master_pending_responses {
-            self.first_and_last_request_held_at = None;
+            self.hold_period = None;
         }
         self.old_master_pending_responses = unanswered;
 
@@ -273,25 +272,21 @@ impl PerClientMasterForwarder {
     /// Decides for a broker that is master. It serves the request, unless it is about to hand over
     /// and the request should wait for its successor.
     #[inline]
-    fn decide_as_master(
-        &mut self,
-        broker: &BrokerState,
-        policy: ForwardToMasterPolicy,
-    ) -> ForwardToMasterDecision {
+    fn decide_as_master(&mut self, broker: &BrokerState, policy: ForwardPolicy) -> ForwardDecision {
         let is_handing_over =
             !is_serving_master(broker) && !broker.clients.forwarding.is_last_master();
         let changes_state = matches!(
             policy,
-            ForwardToMasterPolicy::Always | ForwardToMasterPolicy::AlsoWithFixedRoles
+            ForwardPolicy::Always | ForwardPolicy::AlsoWithFixedRoles
         );
 
         if is_handing_over
             && changes_state
             && let Some(delay) = self.hold(broker)
         {
-            return ForwardToMasterDecision::Hold(delay);
+            return ForwardDecision::Hold(delay);
         }
-        ForwardToMasterDecision::Local
+        ForwardDecision::Local
     }
 
     /// The time until the next attempt for a request that cannot be served now; `None` if the
@@ -322,11 +317,9 @@ impl PerClientMasterForwarder {
 
     /// Returns the time until the next attempt, or `None` once the current wait has lasted `limit`.
     fn hold_within(&mut self, limit: Duration, now: Instant) -> Option<Duration> {
-        let current = self
-            .first_and_last_request_held_at
-            .filter(|(_, last)| now < *last + HOLD_GAP);
+        let current = self.hold_period.filter(|(_, last)| now < *last + HOLD_GAP);
         let first = current.map_or(now, |(first, _)| first);
-        self.first_and_last_request_held_at = Some((first, now));
+        self.hold_period = Some((first, now));
         let waited = now - first;
         (waited < limit).then(|| (waited / 4).clamp(MIN_HOLD_STEP, MAX_HOLD_STEP))
     }
@@ -374,7 +367,7 @@ impl PerClientMasterForwarder {
     }
 }
 
-impl Drop for PerClientMasterForwarder {
+impl Drop for ClientForwarder {
     fn drop(&mut self) {
         self.close();
     }
@@ -423,7 +416,7 @@ pub(crate) fn may_be_replaced(broker: &BrokerState) -> bool {
         && (broker.is_isolated() || broker.clients.forwarding.was_frozen(Instant::now()))
 }
 
-/// Refuses a request from a [`MasterForwardingConnection`] to an address that another group has taken over.
+/// Refuses a request from a [`MasterLink`] to an address that another group has taken over.
 #[cold]
 pub(crate) fn check_target(
     broker: &BrokerState,
@@ -459,7 +452,7 @@ fn check_running(broker: &BrokerState, now: Instant) -> Result<(), RequestError>
 }
 
 /// Returns the master's address, unless this broker is the master itself.
-fn master_address(role: &ReplicaRoleAndMasterInfo) -> Option<&str> {
+fn master_address(role: &RoleState) -> Option<&str> {
     if role.role == ReplicaRole::Master {
         return None;
     }
@@ -471,7 +464,7 @@ fn master_address(role: &ReplicaRoleAndMasterInfo) -> Option<&str> {
 #[inline]
 fn forwarding_target<'a>(
     broker: &BrokerState,
-    role: &'a ReplicaRoleAndMasterInfo,
+    role: &'a RoleState,
     sender_term: Option<u64>,
 ) -> Option<&'a str> {
     if sender_term.is_some_and(|term| term >= role.term) {
@@ -531,7 +524,7 @@ fn link_heartbeat(broker: &BrokerState, client_id: u64) -> Option<RemotingComman
 }
 
 /// The connection to the master for one client.
-pub(crate) struct MasterForwardingConnection {
+pub(crate) struct MasterLink {
     master_term: u64,
     broker_name: String,
     cluster: Option<String>,
@@ -557,7 +550,7 @@ pub(crate) struct MasterForwardingConnection {
     connect_lock: tokio::sync::Mutex<()>,
 }
 
-impl MasterForwardingConnection {
+impl MasterLink {
     fn new(broker: &BrokerState, group: &str, term: u64, address: String) -> Arc<Self> {
         let own_cluster = || broker.node.settings.raw_config.broker_cluster_name.clone();
         Arc::new(Self {
@@ -763,7 +756,7 @@ impl MasterForwardingConnection {
     async fn outdated(&self, broker: &BrokerState) {
         let mut roles = broker.node.role.subscribe();
         // A link to another broker group has the term 0.
-        let has_other_master = |role: &Arc<ReplicaRoleAndMasterInfo>| {
+        let has_other_master = |role: &Arc<RoleState>| {
             self.master_term != 0 && master_address(role) != Some(&self.address)
         };
         tokio::select! {
@@ -883,7 +876,7 @@ mod tests {
 
     #[test]
     fn requests_that_follow_each_other_share_one_wait() {
-        let mut forwarder = PerClientMasterForwarder::default();
+        let mut forwarder = ClientForwarder::default();
         let start = Instant::now();
         let limit = Duration::from_secs(2);
         let mut hold = |ms| forwarder.hold_within(limit, start + Duration::from_millis(ms));

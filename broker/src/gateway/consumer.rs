@@ -24,7 +24,7 @@ use super::trace::is_ok;
 use super::{GrpcCaller, GrpcGateway, filter_of, group_of};
 use crate::authorization::Authorized;
 use crate::blocking::run_blocking;
-use crate::forward::{ForwardToMasterPolicy, MasterForwardingConnection};
+use crate::forward::{ForwardPolicy, MasterLink};
 use crate::pop::consume_request::ConsumeAuthorizationRequest;
 use crate::pop::leases::{self, InvisibleTimeChange, PopAckOutcome, PoppedMessageId};
 use crate::pop::pop_request::{self, PopOptions};
@@ -55,13 +55,13 @@ pub(super) fn poll_time(requested_ms: Option<i64>, timeout: Option<Duration>) ->
 
 /// Holds the messages that were leased for a call. If the call ends without delivering them,
 /// dropping this guard makes them available again soon.
-struct ReleaseUndeliveredPopOnDrop<'a> {
+struct UndeliveredPopGuard<'a> {
     broker: &'a BrokerState,
     request: &'a ValidatedPopRequest,
     popped: Option<PopResult>,
 }
 
-impl Drop for ReleaseUndeliveredPopOnDrop<'_> {
+impl Drop for UndeliveredPopGuard<'_> {
     fn drop(&mut self) {
         if let Some(popped) = &self.popped {
             pop::release_undelivered(self.broker, self.request, popped);
@@ -167,10 +167,7 @@ impl GrpcGateway {
         // lease expired, the next message of its queue would be processed concurrently. The
         // consumer finds the master with its next assignment.
         let may_forward = !(is_ordered && is_push);
-        if may_forward
-            && let Some(link) = self
-                .master_link(&session, ForwardToMasterPolicy::Always)
-                .await?
+        if may_forward && let Some(link) = self.master_link(&session, ForwardPolicy::Always).await?
         {
             let poll = poll.saturating_sub(received_at.elapsed());
             let master = (broker.node.name(), &link);
@@ -187,7 +184,7 @@ impl GrpcGateway {
 
         // Respond only once the leases are durable, and release them if the call ends before that.
         let durability = popped.durability;
-        let mut undelivered = ReleaseUndeliveredPopOnDrop {
+        let mut undelivered = UndeliveredPopGuard {
             broker,
             request: &job,
             popped: Some(popped),
@@ -240,7 +237,7 @@ impl GrpcGateway {
     /// Forwards a receive call as a remoting pop over `link`, to the master of `group`.
     async fn receive_from_master(
         &self,
-        (group, link): (&str, &Arc<MasterForwardingConnection>),
+        (group, link): (&str, &Arc<MasterLink>),
         subject: &Authorized<ConsumeAuthorizationRequest<'_>>,
         options: PopOptions<'_>,
         poll: Duration,
@@ -395,7 +392,7 @@ impl GrpcGateway {
     /// Forwards an acknowledgement for each handle over `link`, and returns their statuses.
     async fn acknowledge_at_master(
         &self,
-        link: &Arc<MasterForwardingConnection>,
+        link: &Arc<MasterLink>,
         subject: &Authorized<ConsumeAuthorizationRequest<'_>>,
         handles: &[ReceiptHandle],
     ) -> Vec<Status> {
@@ -514,7 +511,7 @@ impl GrpcGateway {
     /// new receipt handle.
     async fn change_invisible_time_at_master(
         &self,
-        link: &Arc<MasterForwardingConnection>,
+        link: &Arc<MasterLink>,
         subject: &Authorized<ConsumeAuthorizationRequest<'_>>,
         handle: &ReceiptHandle,
         invisible_ms: i64,

@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
 use broker_core::BrokerState;
-use broker_core::pop::PopTopicKindAndQueueId;
+use broker_core::pop::PopQueueId;
 use broker_core::pop::handle::ReceiptHandle;
 use broker_core::pop::queue::PopBatchId;
 use bytes::Bytes;
@@ -41,14 +41,14 @@ pub(super) struct ReceiveMessageStream {
     records: Bytes,
     _memory: Option<MemoryReservation>,
     /// A cursor for each queue that has undelivered messages, in reverse order of delivery.
-    batches: Vec<PoppedQueueDeliveryCursor>,
+    batches: Vec<QueueCursor>,
     remaining_messages: usize,
     has_sent_status: bool,
     /// Whether the messages were popped from lite topics. Their offsets are then those in the lite
     /// topics.
     is_from_lite_topics: bool,
     now_ms: i64,
-    converter: StoredToGrpcMessageConverter,
+    converter: MessageConverter,
     response: ReceiveMessageResponse,
     /// The client's namespace and the full name of the popped topic. The response names the topic
     /// without the namespace.
@@ -56,7 +56,7 @@ pub(super) struct ReceiveMessageStream {
 }
 
 /// The undelivered messages that were popped from one queue.
-struct PoppedQueueDeliveryCursor {
+struct QueueCursor {
     /// The byte range of the undelivered records within the stream's `records`.
     record_byte_range: std::ops::Range<usize>,
     /// The receipt handle of these messages, without the offset at its end.
@@ -68,15 +68,11 @@ struct PoppedQueueDeliveryCursor {
 impl ReceiveMessageStream {
     pub(super) fn new(broker: &BrokerState, job: &ValidatedPopRequest, popped: PopResult) -> Self {
         let remaining_messages = popped.batches.iter().map(|batch| batch.offsets.len()).sum();
-        let cursors = popped
-            .batches
-            .into_iter()
-            .rev()
-            .map(|batch| PoppedQueueDeliveryCursor {
-                receipt_handle_prefix: pop_request::handle(broker, job, &batch, 0).batch_prefix(),
-                record_byte_range: batch.record_byte_range,
-                reconsume_times: batch.reconsume_times.into_vec().into_iter(),
-            });
+        let cursors = popped.batches.into_iter().rev().map(|batch| QueueCursor {
+            receipt_handle_prefix: pop_request::handle(broker, job, &batch, 0).batch_prefix(),
+            record_byte_range: batch.record_byte_range,
+            reconsume_times: batch.reconsume_times.into_vec().into_iter(),
+        });
 
         Self {
             batches: cursors.collect(),
@@ -157,7 +153,7 @@ impl ReceiveMessageStream {
                 "{start_offset} {} {} {} {topic_kind} {broker_name} {queue_id} ",
                 header.pop_time, header.invisible_time, header.revive_qid,
             );
-            self.batches.push(PoppedQueueDeliveryCursor {
+            self.batches.push(QueueCursor {
                 record_byte_range: byte_start..byte_end,
                 receipt_handle_prefix,
                 reconsume_times: reconsume_times.into_iter(),
@@ -187,14 +183,14 @@ impl ReceiveMessageStream {
             },
             invisible_ms: header.invisible_time,
             revive_queue_id: header.revive_qid,
-            queue: PopTopicKindAndQueueId::LITE,
+            queue: PopQueueId::LITE,
             broker_name: broker_name.into(),
             queue_offset: 0,
             lite_topic: None,
         };
 
         self.remaining_messages = reconsume_counts.len();
-        self.batches.push(PoppedQueueDeliveryCursor {
+        self.batches.push(QueueCursor {
             record_byte_range: 0..self.records.len(),
             receipt_handle_prefix: handle.batch_prefix(),
             reconsume_times: reconsume_counts.into_iter(),
@@ -244,7 +240,7 @@ impl ReceiveMessageStream {
             has_sent_status: false,
             is_from_lite_topics: false,
             now_ms: broker.node.clock.now_ms(),
-            converter: StoredToGrpcMessageConverter::default(),
+            converter: MessageConverter::default(),
             response: ReceiveMessageResponse {
                 message: Some(message),
                 ..ReceiveMessageResponse::default()
@@ -353,7 +349,7 @@ pub(super) fn transaction_check_command(
     };
     namespace::strip(namespace, &mut message.topic);
 
-    let system = StoredToGrpcMessageConverter::default().fill(&mut message, &record, stored);
+    let system = MessageConverter::default().fill(&mut message, &record, stored);
     let transaction = TransactionId {
         phy_offset: record.physical_offset,
         queue_offset: record.queue_offset,
@@ -377,7 +373,7 @@ pub(super) fn transaction_check_command(
 /// Converts stored records into gRPC messages. It remembers the hosts that it has last formatted,
 /// because consecutive messages mostly share them.
 #[derive(Default)]
-struct StoredToGrpcMessageConverter {
+struct MessageConverter {
     digest_format: BodyDigestFormat,
     last_born_host: Option<IpAddr>,
     last_store_host: Option<SocketAddr>,
@@ -453,7 +449,7 @@ impl<'a> StoredSystemProperties<'a> {
     }
 }
 
-impl StoredToGrpcMessageConverter {
+impl MessageConverter {
     /// Sets all fields of `message` that come from the record, except the topic.
     ///
     /// `record` must point into `stored`. Every call must pass the same `message`, because hosts
@@ -615,7 +611,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_replaces_the_message_before_it_and_is_delivered_plain() {
+    fn a_converted_record_overwrites_the_previous_message_and_is_uncompressed() {
         let text = b"text ".repeat(100);
         let mut zlib = ZlibEncoder::new(Vec::new(), Compression::default());
         zlib.write_all(&text).unwrap();
@@ -653,7 +649,7 @@ mod tests {
 
         let bytes = Bytes::from(bytes);
         let record = MessageRecordView::parse(&bytes).unwrap();
-        StoredToGrpcMessageConverter::default().fill(&mut got, &record, &bytes);
+        MessageConverter::default().fill(&mut got, &record, &bytes);
         assert_eq!(got.body, text);
         assert_eq!(got.user_properties.len(), 1);
 
@@ -687,7 +683,7 @@ mod tests {
     }
 
     #[test]
-    fn every_compression_is_undone_or_marked() {
+    fn compressed_bodies_are_decompressed_or_marked_as_gzip() {
         use base64::Engine as _;
         // From the compressors of the Java client 5.3.3: LZ4, ZSTD, zlib.
         for (flags, recorded) in [

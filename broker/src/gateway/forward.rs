@@ -18,8 +18,8 @@ use super::session::GrpcSession;
 use super::{GrpcGateway, owner, topic_of};
 use crate::authorization::Principal;
 use crate::forward::{
-    ForwardToMasterDecision, ForwardToMasterPolicy, ForwardedRequestOrigin,
-    MasterForwardingConnection, MasterToClientRequestHandler, is_serving_master,
+    ForwardDecision, ForwardPolicy, ForwardedRequestOrigin, MasterLink, MasterRequestHandler,
+    is_serving_master,
 };
 use crate::request_error::RequestError;
 
@@ -28,7 +28,7 @@ impl ForwardedRequestOrigin for Arc<GrpcSession> {
         GrpcSession::id(self)
     }
 
-    fn request_handler(&self) -> MasterToClientRequestHandler {
+    fn request_handler(&self) -> MasterRequestHandler {
         let session = Arc::downgrade(self);
         Box::new(move |_, request| {
             let Some(session) = session.upgrade() else {
@@ -52,8 +52,8 @@ impl GrpcGateway {
     pub(super) async fn master_link(
         &self,
         session: &Arc<GrpcSession>,
-        policy: ForwardToMasterPolicy,
-    ) -> Result<Option<Arc<MasterForwardingConnection>>, RequestError> {
+        policy: ForwardPolicy,
+    ) -> Result<Option<Arc<MasterLink>>, RequestError> {
         if is_serving_master(&self.broker)
             && !session.has_forwarded_to_master.load(Ordering::Relaxed)
         {
@@ -65,8 +65,8 @@ impl GrpcGateway {
     async fn wait_for_master(
         &self,
         session: &Arc<GrpcSession>,
-        policy: ForwardToMasterPolicy,
-    ) -> Result<Option<Arc<MasterForwardingConnection>>, RequestError> {
+        policy: ForwardPolicy,
+    ) -> Result<Option<Arc<MasterLink>>, RequestError> {
         loop {
             let decision = {
                 let mut forwarder = session.forwarder.lock();
@@ -79,10 +79,10 @@ impl GrpcGateway {
             };
 
             match decision {
-                ForwardToMasterDecision::Local => return Ok(None),
-                ForwardToMasterDecision::Hold(delay) => tokio::time::sleep(delay).await,
-                ForwardToMasterDecision::Forward(link) => return Ok(Some(link)),
-                ForwardToMasterDecision::Refuse(refused) => return Err(refused),
+                ForwardDecision::Local => return Ok(None),
+                ForwardDecision::Hold(delay) => tokio::time::sleep(delay).await,
+                ForwardDecision::Forward(link) => return Ok(Some(link)),
+                ForwardDecision::Refuse(refused) => return Err(refused),
             }
         }
     }
@@ -90,7 +90,7 @@ impl GrpcGateway {
     /// Forwards a request over `link`, and turns an unsuccessful response into an error.
     pub(super) async fn ask_master(
         &self,
-        link: &Arc<MasterForwardingConnection>,
+        link: &Arc<MasterLink>,
         principal: &Principal,
         request: RemotingCommand,
     ) -> Result<RemotingCommand, RequestError> {
@@ -101,7 +101,7 @@ impl GrpcGateway {
     /// the messages of a call keep their order.
     pub(super) fn send_to_master(
         &self,
-        link: &Arc<MasterForwardingConnection>,
+        link: &Arc<MasterLink>,
         session: &Arc<GrpcSession>,
         principal: &Principal,
         queues: Option<&OrderTopicQueueCounts>,

@@ -7,7 +7,7 @@ use grpc::message::{
     OffsetOption, Status, SyncLiteSubscriptionRequest, SyncLiteSubscriptionResponse, lite_action,
 };
 use protocol::lite::{
-    LiteConsumerGroupAttributes, LiteOffsetKind, LiteOffsetOption, LiteSubscriptionAction,
+    LiteGroupAttributes, LiteOffsetKind, LiteOffsetOption, LiteSubscriptionAction,
     LiteSubscriptionChange, LiteSubscriptionCtlRequestBody,
 };
 use protocol::{RemotingCommand, request_code};
@@ -15,7 +15,7 @@ use protocol::{RemotingCommand, request_code};
 use super::session::GrpcSession;
 use super::{GrpcCaller, GrpcGateway, messages};
 use crate::blocking::run_blocking;
-use crate::forward::ForwardToMasterPolicy;
+use crate::forward::ForwardPolicy;
 use crate::pop::lite_subscription::change_subscriptions;
 
 fn action_of(action: i32) -> Result<LiteSubscriptionAction, Status> {
@@ -45,7 +45,7 @@ impl GrpcGateway {
     pub(super) fn is_bound(&self, group: &str, topic: &str) -> bool {
         let settings = self.broker.metadata.groups.find(group);
         settings.is_some_and(|settings| {
-            LiteConsumerGroupAttributes::of(&settings.attributes)
+            LiteGroupAttributes::of(&settings.attributes)
                 .is_some_and(|lite| lite.parent_topic == topic)
         })
     }
@@ -55,7 +55,7 @@ impl GrpcGateway {
         let settings = self.broker.metadata.groups.find(group);
         let attributes = settings.as_ref().map(|settings| &settings.attributes);
         let quota = attributes
-            .and_then(LiteConsumerGroupAttributes::of)
+            .and_then(LiteGroupAttributes::of)
             .map_or(protocol::lite::DEFAULT_CLIENT_QUOTA, |lite| {
                 lite.max_lite_topics_per_client
             });
@@ -101,7 +101,7 @@ impl GrpcGateway {
         session: &Arc<GrpcSession>,
         change: LiteSubscriptionChange,
     ) -> Result<(), Status> {
-        let policy = ForwardToMasterPolicy::AlsoWithFixedRoles;
+        let policy = ForwardPolicy::AlsoWithFixedRoles;
         if let Some(link) = self.master_link(session, policy).await? {
             let body = LiteSubscriptionCtlRequestBody {
                 subscription_set: vec![change],

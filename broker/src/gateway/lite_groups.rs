@@ -23,9 +23,7 @@ use super::consumer::{no_message, poll_time};
 use super::delivery::ReceiveMessageStream;
 use super::session::GrpcSession;
 use super::{GrpcCaller, GrpcGateway, topic_not_found};
-use crate::forward::{
-    FORWARD_TIMEOUT, ForwardToMasterPolicy, MasterForwardingConnection, forwarded_request,
-};
+use crate::forward::{FORWARD_TIMEOUT, ForwardPolicy, MasterLink, forwarded_request};
 use crate::request_error::{RequestError, no_memory_for_poll};
 
 /// How long a subscription change waits for a broker group that need not confirm it. A group that
@@ -222,10 +220,10 @@ impl GrpcGateway {
         session: &Arc<GrpcSession>,
         topic: &str,
         handle: &ReceiptHandle,
-    ) -> Result<Option<Arc<MasterForwardingConnection>>, RequestError> {
+    ) -> Result<Option<Arc<MasterLink>>, RequestError> {
         let group = &*handle.broker_name;
         if group == self.broker.node.name() {
-            self.master_link(session, ForwardToMasterPolicy::AlsoWithFixedRoles)
+            self.master_link(session, ForwardPolicy::AlsoWithFixedRoles)
                 .await
         } else {
             let link = Box::pin(

@@ -571,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn an_optional_text_that_is_empty_counts_as_absent() {
+    fn an_empty_optional_field_is_treated_as_absent() {
         let empty = SystemProperties {
             tag: Some(String::new()),
             keys: vec![String::new()],
@@ -693,7 +693,7 @@ mod tests {
     }
 
     #[test]
-    fn producers_may_name_light_queues_and_the_time_of_the_first_check() {
+    fn producers_may_set_light_queues_and_the_transaction_check_immunity_time() {
         for name in ["INNER_MULTI_DISPATCH", "CHECK_IMMUNITY_TIME_IN_SECONDS"] {
             let mut message = message(SystemProperties::default());
             message

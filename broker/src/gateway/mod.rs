@@ -46,13 +46,13 @@ use runtime::sync::RwLock;
 use tokio_util::sync::CancellationToken;
 
 use self::consumer::MAX_POLL;
-use self::route::BrokerGrpcEndpointResolver;
+use self::route::EndpointResolver;
 use self::session::{ConsumerGroupAclRequest, GrpcSession, TICK};
 use self::trace::{ClientTracer, MessageTracer};
 use crate::append::group_commit::GroupCommit;
 use crate::authorization::{Authorizer, ClaimedCallerIdentity, ClientProtocol, Principal};
 use crate::context::BrokerContext;
-use crate::forward::{GroupLinkPool, MasterConnectionsByBrokerName};
+use crate::forward::{GroupLinkPool, GroupLinks};
 use crate::request_error::RequestError;
 
 /// The maximum size of a request: 32 messages of 4 MiB, as in upstream.
@@ -71,12 +71,12 @@ struct GrpcGateway {
     broker: Arc<BrokerState>,
     group_commit: Arc<GroupCommit>,
     authorizer: Option<Authorizer>,
-    endpoint_resolver: BrokerGrpcEndpointResolver,
+    endpoint_resolver: EndpointResolver,
     max_sessions: usize,
     sessions: RwLock<GrpcSessionTable>,
     /// Connections for forwarding subscription changes. They are shared, because no quota delays
     /// such requests.
-    master_connections: MasterConnectionsByBrokerName,
+    master_connections: GroupLinks,
     tracer: Option<MessageTracer>,
     group_links: Arc<GroupLinkPool>,
     sign_in_throttle: Arc<SignInThrottle>,
@@ -155,7 +155,7 @@ pub(crate) async fn serve(
     let requires_tls = external.as_ref().and_then(|listener| listener.requires_tls);
 
     let gateway = Arc::new(GrpcGateway {
-        endpoint_resolver: BrokerGrpcEndpointResolver {
+        endpoint_resolver: EndpointResolver {
             grpc_port_offset: i32::from(config.grpc_server_port)
                 - i32::from(remoting_address.port()),
             listener: external.map(|listener| listener.name),
@@ -163,7 +163,7 @@ pub(crate) async fn serve(
         authorizer: Authorizer::of(&broker),
         max_sessions: max_connections,
         sessions: RwLock::default(),
-        master_connections: MasterConnectionsByBrokerName::default(),
+        master_connections: GroupLinks::default(),
         group_links: Arc::clone(&context.group_links),
         sign_in_throttle: Arc::clone(&context.sign_in_throttle),
         separates_namespaces: context.separates_namespaces(),

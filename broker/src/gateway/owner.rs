@@ -17,7 +17,7 @@ use protocol::request_code;
 use super::messages::failed;
 use super::session::GrpcSession;
 use super::{GrpcCaller, GrpcGateway, topic_not_found};
-use crate::authorization::{AccessControlledRequest, AclResources, published};
+use crate::authorization::{AccessControlledRequest, AclResources, publish_resource};
 
 /// A request for permission to send to the named topic.
 struct PublishAclRequest<'a>(&'a str);
@@ -28,7 +28,7 @@ impl AccessControlledRequest for PublishAclRequest<'_> {
     }
 
     fn resources(&self) -> AclResources<'_> {
-        smallvec::smallvec![published(self.0)]
+        smallvec::smallvec![publish_resource(self.0)]
     }
 }
 

@@ -29,15 +29,14 @@ use tokio::time::Instant;
 use super::messages::{self, TransactionId, ValidatedGrpcMessage, failed};
 use super::session::GrpcSession;
 use super::{GrpcCaller, GrpcGateway, owner, system_topic, topic_not_found, topic_of};
-use crate::append::group_commit::ResponseDurabilityRequirement;
+use crate::append::group_commit::DurabilityRequirement;
 use crate::append::half_message::TransactionDecision;
 use crate::authorization::Principal;
 use crate::blocking::run_blocking;
-use crate::forward::{ForwardToMasterPolicy, MasterForwardingConnection, is_serving_master};
+use crate::forward::{ForwardPolicy, MasterLink, is_serving_master};
 use crate::request_error::{RequestError, busy};
 use crate::send::put::{
-    MessageAppender, ProducerSendRequest, PutMessageBuffers, TransactionOrRecallHandle,
-    wait_for_new_topic,
+    MessageAppender, ProducerHandle, ProducerSendRequest, PutMessageBuffers, wait_for_new_topic,
 };
 use crate::send::quotas::{
     MAX_THROTTLED_BYTES, SendNotAppendedReason, SendThrottleMode, refuse_waiting_send,
@@ -59,7 +58,7 @@ thread_local! {
 /// An appended message whose response entry waits until the message is durable.
 struct PendingSend {
     response_entry_index: usize,
-    durability: ResponseDurabilityRequirement,
+    durability: DurabilityRequirement,
     /// `SUCCESS`, or the code that reports that no slave has the message.
     response_code: i32,
     bytes: usize,
@@ -289,9 +288,7 @@ impl GrpcGateway {
         let _memory = may_wait_for_master
             .then(|| self.reserve_for_wait(&messages))
             .transpose()?;
-        let link = self
-            .master_link(session, ForwardToMasterPolicy::Always)
-            .await?;
+        let link = self.master_link(session, ForwardPolicy::Always).await?;
 
         // If the call has waited, the queue layout that routed it here may have become stale.
         let is_throttled = throttle.is_some();
@@ -405,7 +402,7 @@ impl GrpcGateway {
     /// Forwards messages over `link`, pipelined. Returns one entry for each message.
     pub(super) async fn send_all_to_master(
         &self,
-        link: &Arc<MasterForwardingConnection>,
+        link: &Arc<MasterLink>,
         session: &Arc<GrpcSession>,
         caller: &GrpcCaller,
         queues: Option<&OrderTopicQueueCounts>,
@@ -461,10 +458,7 @@ impl GrpcGateway {
             },
         })?;
 
-        if let Some(link) = self
-            .master_link(&session, ForwardToMasterPolicy::Always)
-            .await?
-        {
+        if let Some(link) = self.master_link(&session, ForwardPolicy::Always).await? {
             let command = end_transaction_command(&ending);
             self.ask_master(&link, &caller.principal, command).await?;
             return Ok(EndTransactionResponse::default());
@@ -506,10 +500,7 @@ impl GrpcGateway {
             check_type(&self.broker.node.config(), &topic, message_type::DELAY)?;
         }
 
-        let message_id = match self
-            .master_link(&session, ForwardToMasterPolicy::Always)
-            .await?
-        {
+        let message_id = match self.master_link(&session, ForwardPolicy::Always).await? {
             None => recall(&self.broker, request).await?,
             Some(link) => {
                 let header = RecallMessageRequestHeader::from(&*request);
@@ -699,14 +690,14 @@ fn append(
             message_id: validated.message_id,
             offset: stored.appended.queue_offset,
             recall_handle: match stored.handle {
-                Some(TransactionOrRecallHandle::Recall(handle)) => handle.into(),
+                Some(ProducerHandle::Recall(handle)) => handle.into(),
                 _ => String::new(),
             },
         };
 
         let pending = PendingSend {
             response_entry_index: entry_index,
-            durability: ResponseDurabilityRequirement {
+            durability: DurabilityRequirement {
                 ack_level: stored.ack_level,
                 end_phy_offset: stored.appended.end_phy_offset,
                 pending_ack_table_epoch: ack_epoch,

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_exponential_policy_lasts_as_long_as_the_list_that_it_stands_for() {
+    fn an_exponential_retry_policy_lasts_as_long_as_the_delay_list() {
         for (delays, retries, expected) in [
             (&[3_000, 6_000, 10_000][..], 16, (3_000, 10_000, 2.0)),
             (&[1_000, 5_000, 60_000], 2, (1_000, 5_000, 5.0)),

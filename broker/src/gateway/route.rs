@@ -19,7 +19,7 @@ use super::retry_policy::is_node;
 
 /// The settings that determine at which gRPC addresses clients reach the brokers.
 #[derive(Debug)]
-pub(super) struct BrokerGrpcEndpointResolver {
+pub(super) struct EndpointResolver {
     /// If the name servers do not know a broker's gRPC port, it is assumed to be the broker's
     /// remoting port plus this offset.
     pub(super) grpc_port_offset: i32,
@@ -35,7 +35,7 @@ pub(super) struct BrokerGrpcEndpointResolver {
 /// that it connects.
 pub(super) async fn queues(
     broker: &BrokerState,
-    resolver: &BrokerGrpcEndpointResolver,
+    resolver: &EndpointResolver,
     topic: &str,
     lists_members: bool,
     requested: Option<Endpoints>,

@@ -32,9 +32,9 @@ use runtime::sync::Mutex;
 
 use super::delivery;
 use crate::authorization::{
-    AccessControlledRequest, AclResources, Authorized, Principal, joined, published,
+    AccessControlledRequest, AclResources, Authorized, Principal, group_resource, publish_resource,
 };
-use crate::forward::{GroupLinkPool, MasterConnectionsByBrokerName, PerClientMasterForwarder};
+use crate::forward::{ClientForwarder, GroupLinkPool, GroupLinks};
 use crate::pop::consume_request::ConsumeAuthorizationRequest;
 use crate::pop::{PopResult, ValidatedPopRequest, leases};
 use crate::processor::client_manage;
@@ -146,7 +146,7 @@ impl AccessControlledRequest for ConsumerGroupAclRequest {
     }
 
     fn resources(&self) -> AclResources<'_> {
-        smallvec::smallvec![joined(&self.0)]
+        smallvec::smallvec![group_resource(&self.0)]
     }
 }
 
@@ -212,14 +212,14 @@ pub(super) struct GrpcSession {
     /// The locks of [`Self::throttle_queue`], by topic. An entry is alive while a send request uses
     /// it.
     throttle_queues: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
-    pub(super) forwarder: Mutex<PerClientMasterForwarder>,
+    pub(super) forwarder: Mutex<ClientForwarder>,
     /// Whether [`Self::forwarder`] may have a link. If not, a master need not lock it.
     pub(super) has_forwarded_to_master: AtomicBool,
     /// Keeps the client's lite subscription changes in order. The Node.js client sends the next
     /// change without waiting for the first.
     pub(super) lite_subscription_lock: tokio::sync::Mutex<()>,
     /// Connections for the messages that belong to other broker groups.
-    pub(super) other_master_connections: MasterConnectionsByBrokerName,
+    pub(super) other_master_connections: GroupLinks,
     /// Counts the receive calls that poll all broker groups, so that the groups take turns at being
     /// polled first.
     pub(super) receive_round_robin_counter: AtomicUsize,
@@ -237,7 +237,8 @@ impl GrpcClientSession for GrpcSession {
     fn check_transaction(&self, record: &[u8]) -> bool {
         let may_see = |half: MessageRecordView<'_>| {
             let code = request_code::END_TRANSACTION;
-            self.principal.may(code, published(&half.topic_str()))
+            self.principal
+                .may(code, publish_resource(&half.topic_str()))
         };
         if !MessageRecordView::parse(record).is_ok_and(may_see) {
             return false;
@@ -302,7 +303,7 @@ impl GrpcSession {
             throttled_bytes: AtomicUsize::new(0),
             throttle_queues: Mutex::default(),
             lite_subscription_lock: tokio::sync::Mutex::default(),
-            other_master_connections: MasterConnectionsByBrokerName::for_client(group_links),
+            other_master_connections: GroupLinks::for_client(group_links),
             receive_round_robin_counter: AtomicUsize::new(0),
             liveness: Mutex::default(),
             pub_sub_settings: Mutex::default(),
@@ -414,7 +415,8 @@ impl GrpcSession {
         if topics.contains(topic) || topics.len() >= MAX_TOPICS {
             return false;
         }
-        if !principal.may(request_code::SEND_MESSAGE_V2, published(topic)) || !self.is_open() {
+        if !principal.may(request_code::SEND_MESSAGE_V2, publish_resource(topic)) || !self.is_open()
+        {
             return false;
         }
 

@@ -27,8 +27,8 @@ use tokio_util::sync::CancellationToken;
 use super::delivery::ReceiveMessageStream;
 use crate::append::group_commit::GroupCommit;
 use crate::append::inner::{queue_of, system_topic};
-use crate::authorization::{Principal, published};
-use crate::forward::{MasterConnectionsByBrokerName, is_serving_master};
+use crate::authorization::{Principal, publish_resource};
+use crate::forward::{GroupLinks, is_serving_master};
 use crate::request_error::RequestError;
 
 /// How long records are buffered, so that those of one client can share a trace message.
@@ -102,7 +102,7 @@ pub(super) struct MessageTracer {
     topic: String,
     buffer: Mutex<TraceBuffer>,
     has_records: Notify,
-    master_connections: MasterConnectionsByBrokerName,
+    master_connections: GroupLinks,
 }
 
 /// The tracer for the calls of one client.
@@ -120,7 +120,7 @@ impl MessageTracer {
             topic: config.msg_trace_topic_name.clone(),
             buffer: Mutex::default(),
             has_records: Notify::new(),
-            master_connections: MasterConnectionsByBrokerName::default(),
+            master_connections: GroupLinks::default(),
         })
     }
 
@@ -128,7 +128,7 @@ impl MessageTracer {
     /// because `traceOn` is off or the user may not send to the trace topic.
     pub(super) fn for_client<'a>(&'a self, client: &'a Principal) -> Option<ClientTracer<'a>> {
         let is_traced = self.broker.node.config().trace_on
-            && client.may(request_code::SEND_MESSAGE_V2, published(&self.topic));
+            && client.may(request_code::SEND_MESSAGE_V2, publish_resource(&self.topic));
         is_traced.then_some(ClientTracer {
             tracer: self,
             client,

@@ -8,11 +8,11 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::filter::SubscriptionFilter;
 use broker_core::pop::queue::QueuePopLeases;
-use broker_core::pop::{PopSourceTopicKind, PopTopicKindAndQueueId};
+use broker_core::pop::{PopQueueId, PopSourceTopicKind};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
 use crate::backlog::BacklogScanner;
-use crate::group_topics::ConsumerGroupTopicsSnapshot;
+use crate::group_topics::ConsumerGroupTopics;
 use crate::pop::lite_lag::{LiteConsumerGroupLag, bound_parent, is_parent_of};
 
 /// The time that one scrape may spend on message ages, which may have to be read from disk. The
@@ -43,7 +43,7 @@ pub(super) struct ConsumerLag {
 pub(super) fn pairs(broker: &BrokerState) -> Vec<(String, String)> {
     let mut pairs = Vec::new();
     for group in broker.metadata.groups.names() {
-        let mut topics = ConsumerGroupTopicsSnapshot::of(broker, &group).all();
+        let mut topics = ConsumerGroupTopics::of(broker, &group).all();
         topics.extend(bound_parent(broker, &group));
         topics.retain(|topic| {
             !topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) && !store::is_light_queue(topic)
@@ -184,8 +184,7 @@ fn measure(
     // As in the group's statistics, a pulling group also has a backlog in the queues for which it
     // has not committed an offset yet.
     let reads_all_queues = topic_leases.is_none()
-        && (committed_offsets.is_some()
-            || ConsumerGroupTopicsSnapshot::of(broker, group).assigns_queues());
+        && (committed_offsets.is_some() || ConsumerGroupTopics::of(broker, group).assigns_queues());
     let filter = match topic_kind {
         PopSourceTopicKind::Topic => scanner.filter(group, topic),
         _ => SubscriptionFilter::All,
@@ -199,7 +198,7 @@ fn measure(
         let (_, end) = broker.store.offset_range(stored_topic, id).ok()?;
         let pop_progress = topic_leases.as_ref().and_then(|topic_leases| {
             let lease_queues = topic_leases.lock()?;
-            let queue = PopTopicKindAndQueueId { topic_kind, id };
+            let queue = PopQueueId { topic_kind, id };
             lease_queues.queues.get(&queue).map(QueueProgress::of_pops)
         });
         let committed = committed_offsets

@@ -19,11 +19,11 @@ use crate::context::BrokerContext;
 #[derive(Default)]
 pub struct HealthProbeState {
     broker_context: OnceLock<Weak<BrokerContext>>,
-    server: Mutex<Option<remoting::http::HealthAndMetricsHttpServer>>,
+    server: Mutex<Option<remoting::http::HealthServer>>,
 }
 
 impl HealthProbeState {
-    pub(crate) fn keep(&self, server: Option<remoting::http::HealthAndMetricsHttpServer>) {
+    pub(crate) fn keep(&self, server: Option<remoting::http::HealthServer>) {
         *self.server.lock() = server;
     }
 

@@ -418,7 +418,7 @@ mod tests {
 
     /// Records as a broker 5.3.3 writes them.
     #[test]
-    fn what_was_not_acknowledged_is_found() {
+    fn unacknowledged_messages_are_found_in_checkpoints() {
         let mut open = UnackedPopCheckpoints::default();
         let batch = r#""bn":"b","c":"G","pt":1000,"q":2,"so":7,"t":"T""#;
         let checkpoint =

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use crate::authorization::{AccessControlledRequest, AclResources, consumed};
+use crate::authorization::{AccessControlledRequest, AclResources, consume_resources};
 
 /// A request of a consumer group for the messages of a topic, or about their leases.
 pub(crate) struct ConsumeAuthorizationRequest<'a> {
@@ -33,6 +33,6 @@ impl AccessControlledRequest for ConsumeAuthorizationRequest<'_> {
     }
 
     fn resources(&self) -> AclResources<'_> {
-        consumed(&self.group, &self.topic)
+        consume_resources(&self.group, &self.topic)
     }
 }

@@ -12,7 +12,7 @@ use broker_core::metadata::topic::LEASE_TOPIC;
 use broker_core::pop::handle::ReceiptHandle;
 use broker_core::pop::queue::{PopAutoRenewConsumerId, PopBatchId, PopLeaseChange, QueuePopLeases};
 use broker_core::pop::record::PopLeaseRecordEncoder;
-use broker_core::pop::{PopSourceTopicKind, PopTopicKindAndQueueId};
+use broker_core::pop::{PopQueueId, PopSourceTopicKind};
 use bytes::Bytes;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::message::MessageRecordView;
@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 use super::append_leases;
 use super::consume_request::ConsumeAuthorizationRequest;
-use crate::append::group_commit::ResponseDurabilityRequirement;
+use crate::append::group_commit::DurabilityRequirement;
 use crate::append::inner::own_topic;
 use crate::authorization::Authorized;
 use crate::request_error::RequestError;
@@ -33,7 +33,7 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// A message that a consumer has popped, within its group and topic.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PoppedMessageId {
-    pub(crate) queue: PopTopicKindAndQueueId,
+    pub(crate) queue: PopQueueId,
     pub(crate) batch: PopBatchId,
     pub(crate) offset: i64,
 }
@@ -56,7 +56,7 @@ pub(super) struct PoppedMessageRef<'a> {
     /// The original topic, also if the message comes from a retry topic; or the queue of a lite
     /// topic.
     pub(super) topic: &'a str,
-    pub(super) queue: PopTopicKindAndQueueId,
+    pub(super) queue: PopQueueId,
     pub(super) batch: PopBatchId,
     pub(super) offset: i64,
 }
@@ -75,7 +75,7 @@ fn locate<'a>(
     };
 
     let queue = lite::queue_name(&request.topic, name);
-    message.queue = PopTopicKindAndQueueId::LITE;
+    message.queue = PopQueueId::LITE;
     if let Some(topic_leases) = broker.pop_leases.find(&request.group, &queue)
         && let Some(lease_queues) = topic_leases.lock()
         && let Some(leases) = lease_queues.queues.get(&message.queue)
@@ -329,7 +329,7 @@ pub(crate) fn renew(
     broker: &BrokerState,
     group: &str,
     topic: &str,
-    (queue, batch): (PopTopicKindAndQueueId, PopBatchId),
+    (queue, batch): (PopQueueId, PopBatchId),
     invisible_ms: i64,
     holder: Option<PopAutoRenewConsumerId>,
     encoder: &mut PopLeaseRecordEncoder,
@@ -361,7 +361,7 @@ pub(super) fn restart(
     broker: &BrokerState,
     group: &str,
     topic: &str,
-    (id, leases): (PopTopicKindAndQueueId, &mut QueuePopLeases),
+    (id, leases): (PopQueueId, &mut QueuePopLeases),
     next: i64,
 ) {
     if !leases.is_idle() || leases.next_pop_offset() != next {
@@ -374,7 +374,7 @@ pub(super) fn log_restart(
     broker: &BrokerState,
     group: &str,
     topic: &str,
-    (id, leases): (PopTopicKindAndQueueId, &mut QueuePopLeases),
+    (id, leases): (PopQueueId, &mut QueuePopLeases),
     next: i64,
 ) {
     let change = PopLeaseChange::Restarted { next };
@@ -413,7 +413,7 @@ pub(crate) fn wait_loaded(broker: &BrokerState) -> Result<(), RequestError> {
 /// Applies an offset reset to the leases of a queue right away. Otherwise a broker restart before
 /// the next pop would restore the old leases.
 pub(crate) fn reset(broker: &BrokerState, group: &str, topic: &str, queue_id: i32, next: i64) {
-    let id = PopTopicKindAndQueueId {
+    let id = PopQueueId {
         topic_kind: PopSourceTopicKind::Topic,
         id: queue_id,
     };
@@ -449,7 +449,7 @@ pub(super) fn commit(
     broker: &BrokerState,
     group: &str,
     topic: &str,
-    id: PopTopicKindAndQueueId,
+    id: PopQueueId,
     leases: &QueuePopLeases,
 ) {
     let stored_topic = id.topic_kind.topic(group, topic);
@@ -475,8 +475,8 @@ pub(crate) fn store(
 pub(crate) fn store_for_response(
     broker: &BrokerState,
     encoder: &mut PopLeaseRecordEncoder,
-) -> Result<ResponseDurabilityRequirement, RequestError> {
-    let mut durability = ResponseDurabilityRequirement::nothing(broker);
+) -> Result<DurabilityRequirement, RequestError> {
+    let mut durability = DurabilityRequirement::nothing(broker);
     if let Some(appended) = store(broker, encoder).map_err(|error| refusal(&error))? {
         (durability.ack_level, _) =
             broker.ack_level(&broker.node.config(), false, appended.end_phy_offset);

@@ -3,20 +3,20 @@
 //! A pop examines only the lite topics in its client's ready list ([`broker_core::lite`]).
 
 use broker_core::BrokerState;
-use broker_core::lite::LiteParentTopicGroupClientKey;
+use broker_core::lite::LiteClientKey;
 use broker_core::metadata::offset::TooManyConsumerOffsets;
 use broker_core::metadata::topic::Topic;
-use broker_core::pop::PopTopicKindAndQueueId;
+use broker_core::pop::PopQueueId;
 use broker_core::pop::queue::QueuePopLeases;
 use memory::MemoryReservation;
 use protocol::lite;
 
 use super::single_queue::SingleQueuePopContext;
 use super::{PopAttemptOutcome, PopResultBuilder, ValidatedPopRequest};
-use crate::append::group_commit::ResponseDurabilityRequirement;
+use crate::append::group_commit::DurabilityRequirement;
 use crate::pop::leases;
 
-const QUEUE: PopTopicKindAndQueueId = PopTopicKindAndQueueId::LITE;
+const QUEUE: PopQueueId = PopQueueId::LITE;
 /// The most lite topics that one attempt examines, so that it does not occupy its thread for long.
 const MAX_EXAMINED: usize = 256;
 
@@ -29,11 +29,8 @@ pub(crate) struct LitePopClient {
 }
 
 impl LitePopClient {
-    pub(super) fn key<'a>(
-        &'a self,
-        job: &'a ValidatedPopRequest,
-    ) -> LiteParentTopicGroupClientKey<'a> {
-        LiteParentTopicGroupClientKey {
+    pub(super) fn key<'a>(&'a self, job: &'a ValidatedPopRequest) -> LiteClientKey<'a> {
+        LiteClientKey {
             parent_topic: job.topic.name(),
             group: &job.group,
             client_id: &self.client_id,
@@ -43,12 +40,9 @@ impl LitePopClient {
 
 /// Wakes the client's next waiting pop when this pop ends, however it ends. That pop takes over the
 /// lite topics that remain in the ready list.
-pub(super) struct WakeNextLitePopWaiterOnDrop<'a>(
-    pub(super) &'a BrokerState,
-    pub(super) LiteParentTopicGroupClientKey<'a>,
-);
+pub(super) struct LitePopWakeGuard<'a>(pub(super) &'a BrokerState, pub(super) LiteClientKey<'a>);
 
-impl Drop for WakeNextLitePopWaiterOnDrop<'_> {
+impl Drop for LitePopWakeGuard<'_> {
     fn drop(&mut self) {
         let Self(broker, key) = *self;
         broker
@@ -85,7 +79,7 @@ pub(super) fn attempt(
     }
 
     let mut builder = PopResultBuilder::new(broker, job, memory);
-    let mut durability = ResponseDurabilityRequirement::nothing(broker);
+    let mut durability = DurabilityRequirement::nothing(broker);
     let mut served_topics = Vec::new();
     let mut topics_without_room = Vec::new();
     let mut outcome_if_empty = PopAttemptOutcome::More;
@@ -174,11 +168,11 @@ pub(super) fn check_room(
 /// Marks as ready the lite topics in which a wildcard group has a backlog. Blocks.
 fn scan(
     broker: &BrokerState,
-    LiteParentTopicGroupClientKey {
+    LiteClientKey {
         parent_topic,
         group,
         ..
-    }: LiteParentTopicGroupClientKey<'_>,
+    }: LiteClientKey<'_>,
 ) {
     if !broker.lite_subscriptions.begin_scan(parent_topic, group) {
         return;

@@ -8,7 +8,7 @@ use std::collections::BinaryHeap;
 
 use broker_core::BrokerState;
 use protocol::body::LiteLagInfo;
-use protocol::lite::{LiteConsumerGroupAttributes, parse_queue_name};
+use protocol::lite::{LiteGroupAttributes, parse_queue_name};
 use store::{LightQueueOffsetSummary, ReadError};
 
 /// The minimum length of the two rankings that are searched for the oldest message.
@@ -38,7 +38,7 @@ impl LiteConsumerGroupLag {
     /// messages, so it may block.
     pub(crate) fn of(broker: &BrokerState, group: &str, ranking_len: usize) -> Option<Self> {
         let settings = broker.metadata.groups.find(group)?;
-        let attributes = LiteConsumerGroupAttributes::of(&settings.attributes)?;
+        let attributes = LiteGroupAttributes::of(&settings.attributes)?;
         let mut lag = Self {
             parent_topic: attributes.parent_topic.to_owned(),
             ..Self::default()
@@ -124,7 +124,7 @@ pub(crate) fn is_parent_of(broker: &BrokerState, group: &str, topic: &str) -> bo
 /// The topic to which the group is bound.
 pub(crate) fn bound_parent(broker: &BrokerState, group: &str) -> Option<String> {
     let settings = broker.metadata.groups.find(group)?;
-    let attributes = LiteConsumerGroupAttributes::of(&settings.attributes)?;
+    let attributes = LiteGroupAttributes::of(&settings.attributes)?;
     Some(attributes.parent_topic.to_owned())
 }
 
@@ -135,7 +135,7 @@ pub(crate) fn unclaimed_messages(broker: &BrokerState, parent: &str) -> i64 {
     let bound_groups: Vec<_> = groups
         .iter()
         .filter_map(|group| {
-            let attributes = LiteConsumerGroupAttributes::of(&group.attributes)?;
+            let attributes = LiteGroupAttributes::of(&group.attributes)?;
             Some((&group.group_name, attributes))
         })
         .filter(|(_, attributes)| attributes.parent_topic == parent)
@@ -158,7 +158,7 @@ pub(crate) fn unclaimed_messages(broker: &BrokerState, parent: &str) -> i64 {
 pub(crate) fn first_unacknowledged(
     broker: &BrokerState,
     group: &str,
-    attributes: &LiteConsumerGroupAttributes<'_>,
+    attributes: &LiteGroupAttributes<'_>,
     queue: &str,
     info: LightQueueOffsetSummary,
 ) -> Option<i64> {

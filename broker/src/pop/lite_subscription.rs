@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::lite::{
-    LiteEvictionNotice, LiteParentTopicGroupClientKey, LiteQuotaExceeded, LiteSubscriptionOutcome,
+    LiteClientKey, LiteEvictionNotice, LiteQuotaExceeded, LiteSubscriptionOutcome,
     LiteSubscriptionRules,
 };
 use config::broker::BrokerConfig;
 use protocol::header::NotifyUnsubscribeLiteRequestHeader;
 use protocol::lite::{
-    self, LiteConsumerGroupAttributes, LiteOffsetKind, LiteOffsetOption, LiteSubscriptionAction,
+    self, LiteGroupAttributes, LiteOffsetKind, LiteOffsetOption, LiteSubscriptionAction,
     LiteSubscriptionChange,
 };
 use protocol::{RemotingCommand, request_code, response_code};
@@ -48,7 +48,7 @@ pub(crate) fn change_subscriptions(
     use LiteSubscriptionAction::{CompleteAdd, PartialAdd, PartialRemove};
     let config = broker.node.config();
     let action = change.action;
-    let key = LiteParentTopicGroupClientKey {
+    let key = LiteClientKey {
         parent_topic: &change.topic,
         group: &change.group,
         client_id: &change.client_id,
@@ -133,9 +133,9 @@ fn check_addition<'a>(
     config: &BrokerConfig,
     request: &Authorized<ConsumeAuthorizationRequest<'_>>,
     change: &LiteSubscriptionChange,
-    attributes: &Result<LiteConsumerGroupAttributes<'a>, RequestError>,
+    attributes: &Result<LiteGroupAttributes<'a>, RequestError>,
     names: &BTreeSet<String>,
-) -> Result<LiteConsumerGroupAttributes<'a>, RequestError> {
+) -> Result<LiteGroupAttributes<'a>, RequestError> {
     let job = pop_request::job(broker, config, request, -1, None)?;
     pop_request::check_lite_client(&job, &change.client_id)?;
 
@@ -157,9 +157,9 @@ fn check_addition<'a>(
 /// Attempts all of them, and returns the first error.
 fn reset_offsets(
     broker: &BrokerState,
-    key: LiteParentTopicGroupClientKey<'_>,
+    key: LiteClientKey<'_>,
     change: &LiteSubscriptionChange,
-    attributes: Option<LiteConsumerGroupAttributes<'_>>,
+    attributes: Option<LiteGroupAttributes<'_>>,
     outcome: &LiteSubscriptionOutcome,
 ) -> Result<(), RequestError> {
     use LiteSubscriptionAction::{CompleteAdd, CompleteRemove, PartialAdd, PartialRemove};
@@ -191,7 +191,7 @@ fn reset_offsets(
 /// Resets the group's offset in a lite topic, and ends its leases there. May read from disk.
 fn seek(
     broker: &BrokerState,
-    key: LiteParentTopicGroupClientKey<'_>,
+    key: LiteClientKey<'_>,
     name: &str,
     option: LiteOffsetOption,
 ) -> Result<(), RequestError> {

@@ -31,15 +31,15 @@ use broker_core::pop::queue::{
 };
 use broker_core::pop::record::PopLeaseRecordEncoder;
 use broker_core::pop::{
-    GroupTopicPopLeases, GroupTopicPopLeasesInner, PopSourceTopicKind, PopTopicKindAndQueueId,
+    GroupTopicPopLeases, GroupTopicPopLeasesInner, PopQueueId, PopSourceTopicKind,
 };
 use broker_core::quota::{QuotaLimiter, RequestQuotaLimiters};
 use bytes::BytesMut;
-use memory::{LongPollMemoryReservation, MemoryReservation, SMALL_BYTES};
+use memory::{LongPollReservation, MemoryReservation, SMALL_BYTES};
 use protocol::message::records;
 use smallvec::SmallVec;
 use store::{
-    AppendPriorityOnFullDisk, AppendResult, ConsumeQueue, GetMessageRequest, GetMessageResult,
+    AppendPriority, AppendResult, ConsumeQueue, GetMessageRequest, GetMessageResult,
     GetMessageStatus, NonBlockingGetOutcome, PutError, PutMessage, TagsCode,
 };
 use tokio::sync::oneshot;
@@ -47,9 +47,9 @@ use tokio::time::Instant;
 
 use self::leases::InvisibleTimeChange;
 pub(crate) use self::lite::LitePopClient;
-use self::lite::WakeNextLitePopWaiterOnDrop;
+use self::lite::LitePopWakeGuard;
 use self::single_queue::SingleQueuePopContext;
-use crate::append::group_commit::ResponseDurabilityRequirement;
+use crate::append::group_commit::DurabilityRequirement;
 use crate::append::inner::{append, own_topic, queue_of};
 use crate::send::put::busy;
 
@@ -77,7 +77,7 @@ pub(crate) struct ValidatedPopRequest {
     pub(crate) invisible_ms: i64,
     pub(crate) filter: SubscriptionFilter,
     /// The filter's share of the memory budget.
-    pub(crate) filter_memory: LongPollMemoryReservation,
+    pub(crate) filter_memory: LongPollReservation,
     /// Whether a new group begins at the last message rather than at the first.
     pub(crate) new_group_starts_from_last: bool,
     /// Set if the group consumes in order. The text identifies this attempt of the consumer, and
@@ -113,7 +113,7 @@ pub(crate) struct PopResult {
     /// response is sent.
     pub(crate) memory: Option<MemoryReservation>,
     /// The response waits until the leases are in the log.
-    pub(crate) durability: ResponseDurabilityRequirement,
+    pub(crate) durability: DurabilityRequirement,
 }
 
 /// The messages from one queue.
@@ -121,7 +121,7 @@ pub(crate) struct PopResult {
 pub(crate) struct PoppedQueueBatch {
     /// The name of the queue, if it is that of a lite topic.
     pub(crate) lite_topic_queue_name: Option<Box<str>>,
-    pub(crate) queue: PopTopicKindAndQueueId,
+    pub(crate) queue: PopQueueId,
     pub(crate) batch: PopBatchId,
     pub(crate) offsets: Vec<i64>,
     /// In an ordered queue, how many times each message has been delivered before.
@@ -147,7 +147,7 @@ pub(crate) enum PopAttemptOutcome {
     /// No message has matched so far, but there are more to examine.
     More,
     /// This queue must be read from disk.
-    Disk(PopTopicKindAndQueueId),
+    Disk(PopQueueId),
     /// The next messages have this many bytes, for which the memory budget has no room now.
     Memory(usize),
     Refused(RequestError),
@@ -174,7 +174,7 @@ pub(crate) async fn pop(
     let _wake_guard = job
         .lite_client
         .as_ref()
-        .map(|lite| WakeNextLitePopWaiterOnDrop(broker, lite.key(job)));
+        .map(|lite| LitePopWakeGuard(broker, lite.key(job)));
     let search_until = deadline.max(Instant::now() + MIN_SEARCH_TIME);
 
     quotas::wait_for_pop(broker, job.quotas(), search_until).await?;
@@ -265,7 +265,7 @@ fn register<'a>(
 async fn on_disk(
     broker: &Arc<BrokerState>,
     job: &Arc<ValidatedPopRequest>,
-    queue: PopTopicKindAndQueueId,
+    queue: PopQueueId,
     mut memory: Option<MemoryReservation>,
 ) -> PopAttemptOutcome {
     let (sender, receiver) = oneshot::channel();
@@ -346,7 +346,7 @@ fn attempt_in_memory(
         _ => {
             let id = job.queue_id.unwrap_or(0);
             let topic_kind = PopSourceTopicKind::Topic;
-            return PopAttemptOutcome::Disk(PopTopicKindAndQueueId { topic_kind, id });
+            return PopAttemptOutcome::Disk(PopQueueId { topic_kind, id });
         }
     };
     if let Some(consumer) = &job.lite_client {
@@ -386,7 +386,7 @@ fn attempt_in_memory(
             } else {
                 index
             };
-            let queue_id = PopTopicKindAndQueueId { topic_kind, id };
+            let queue_id = PopQueueId { topic_kind, id };
             if lease_queues.queues_being_read.contains(&queue_id) {
                 lease_queues.needs_consumer_wakeup = true;
                 continue;
@@ -458,7 +458,7 @@ fn sources(
 struct PopQueueReadGuard<'a> {
     broker: &'a BrokerState,
     topic_leases: &'a GroupTopicPopLeases,
-    queue: PopTopicKindAndQueueId,
+    queue: PopQueueId,
 }
 
 impl Drop for PopQueueReadGuard<'_> {
@@ -483,7 +483,7 @@ impl Drop for PopQueueReadGuard<'_> {
 fn attempt_with_disk(
     broker: &Arc<BrokerState>,
     job: &ValidatedPopRequest,
-    queue_id: PopTopicKindAndQueueId,
+    queue_id: PopQueueId,
     memory: &mut Option<MemoryReservation>,
 ) -> PopAttemptOutcome {
     let lease_topic = match prepare_lease_topic(broker) {
@@ -515,7 +515,7 @@ fn attempt_with_disk(
 
     let topic_leases = broker.pop_leases.open(&job.group, job.topic.name());
     let mut builder = PopResultBuilder::new(broker, job, memory);
-    let mut durability = ResponseDurabilityRequirement::nothing(broker);
+    let mut durability = DurabilityRequirement::nothing(broker);
     let Some(mut lease_queues) = topic_leases.lock() else {
         return PopAttemptOutcome::Nothing;
     };
@@ -582,7 +582,7 @@ fn prepare_lease_topic(broker: &BrokerState) -> Result<Option<Arc<Topic>>, PutEr
 fn first_offset(
     broker: &BrokerState,
     job: &ValidatedPopRequest,
-    id: PopTopicKindAndQueueId,
+    id: PopQueueId,
     queue: &ConsumeQueue,
 ) -> i64 {
     let min = queue.min_offset();
@@ -613,7 +613,7 @@ struct PopResultBuilder<'a> {
     /// The size of a reservation that the memory budget has denied.
     memory_denied_bytes: Option<usize>,
     batches: SmallVec<[PoppedQueueBatch; 4]>,
-    lease_changes: SmallVec<[(PopTopicKindAndQueueId, PopLeaseChange); 4]>,
+    lease_changes: SmallVec<[(PopQueueId, PopLeaseChange); 4]>,
     writer: PopLeaseRecordEncoder,
     message_count: usize,
     rest_num: i64,
@@ -680,12 +680,7 @@ impl<'a> PopResultBuilder<'a> {
     }
 
     /// A store request for as many messages as still fit into the result.
-    fn request<'r>(
-        &'r self,
-        name: &'r str,
-        id: PopTopicKindAndQueueId,
-        offset: i64,
-    ) -> GetMessageRequest<'r> {
+    fn request<'r>(&'r self, name: &'r str, id: PopQueueId, offset: i64) -> GetMessageRequest<'r> {
         let remaining_count = self.request.max_count.min(MAX_BATCH) - self.message_count;
         GetMessageRequest {
             topic: name,
@@ -709,7 +704,7 @@ impl<'a> PopResultBuilder<'a> {
     fn position<'b>(
         &mut self,
         lease_queues: &'b mut GroupTopicPopLeasesInner,
-        id: PopTopicKindAndQueueId,
+        id: PopQueueId,
         topic: &Topic,
         queue: &ConsumeQueue,
     ) -> Option<&'b mut QueuePopLeases> {
@@ -757,7 +752,7 @@ impl<'a> PopResultBuilder<'a> {
     fn read(
         &mut self,
         lease_queues: &mut GroupTopicPopLeasesInner,
-        id: PopTopicKindAndQueueId,
+        id: PopQueueId,
         topic: &Topic,
         queue: &Arc<ConsumeQueue>,
     ) -> bool {
@@ -809,7 +804,7 @@ impl<'a> PopResultBuilder<'a> {
     fn take(
         &mut self,
         lease_queues: &mut GroupTopicPopLeasesInner,
-        id: PopTopicKindAndQueueId,
+        id: PopQueueId,
         queue: &ConsumeQueue,
         result: &GetMessageResult,
         records_start: usize,
@@ -917,7 +912,7 @@ impl<'a> PopResultBuilder<'a> {
         }
         broker.pop_leases.schedule_expiry(self.until());
 
-        self.deliver(ResponseDurabilityRequirement {
+        self.deliver(DurabilityRequirement {
             ack_level: SendAckLevel::Confirmed,
             end_phy_offset,
             pending_ack_table_epoch: ack_epoch,
@@ -927,7 +922,7 @@ impl<'a> PopResultBuilder<'a> {
     /// Builds the result. Adds its messages to the statistics and quotas, and wakes another pop if
     /// messages remain.
     #[inline]
-    fn deliver(self, durability: ResponseDurabilityRequirement) -> PopAttemptOutcome {
+    fn deliver(self, durability: DurabilityRequirement) -> PopAttemptOutcome {
         let broker = self.broker;
         let node = &self.broker.node;
         let job = self.request;
@@ -983,11 +978,7 @@ fn append_leases(
         unique_key: "",
         keys: "",
     };
-    append(
-        &broker.store,
-        AppendPriorityOnFullDisk::Essential,
-        &[message],
-    )
+    append(&broker.store, AppendPriority::Essential, &[message])
 }
 
 /// Whether a pop would find a message now. An ordered queue is skipped while another consumer holds
@@ -1005,7 +996,7 @@ fn has_message(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> bool {
             _ => 0..topic.config.read_queue_nums,
         };
         for id in ids {
-            let queue_id = PopTopicKindAndQueueId { topic_kind, id };
+            let queue_id = PopQueueId { topic_kind, id };
             let leases = lease_queues
                 .as_ref()
                 .and_then(|locked| locked.queues.get(&queue_id));
@@ -1022,7 +1013,7 @@ fn queue_has_message(
     broker: &BrokerState,
     job: &ValidatedPopRequest,
     topic: &Topic,
-    PopTopicKindAndQueueId { topic_kind, id }: PopTopicKindAndQueueId,
+    PopQueueId { topic_kind, id }: PopQueueId,
     leases: Option<&QueuePopLeases>,
     now: i64,
 ) -> bool {
@@ -1124,7 +1115,7 @@ pub(crate) fn peek(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> (Byt
         let Some(Ok(queue)) = job.topic.queue(&broker.store, id) else {
             continue;
         };
-        let queue_id = PopTopicKindAndQueueId {
+        let queue_id = PopQueueId {
             topic_kind: PopSourceTopicKind::Topic,
             id,
         };

@@ -11,9 +11,9 @@ use broker_core::pop::handle::{ORDERED, ReceiptHandle};
 use broker_core::pop::queue::MAX_BATCH;
 use broker_core::quota::ConnectionQuotaPermits;
 use config::broker::BrokerConfig;
-use memory::LongPollMemoryReservation;
+use memory::LongPollReservation;
 use protocol::body::SubscriptionGroupConfig;
-use protocol::lite::{self, LiteConsumerGroupAttributes};
+use protocol::lite::{self, LiteGroupAttributes};
 use protocol::quota::QuotaKind;
 use protocol::response_code;
 
@@ -153,7 +153,7 @@ pub(crate) fn job(
         max_count: MAX_BATCH,
         invisible_ms: 0,
         filter: SubscriptionFilter::All,
-        filter_memory: LongPollMemoryReservation::default(),
+        filter_memory: LongPollReservation::default(),
         new_group_starts_from_last: false,
         order_attempt_id,
         connection_id: 0,
@@ -266,9 +266,8 @@ pub(super) fn check_lite_client(
 pub(super) fn lite_attributes<'a>(
     settings: Option<&'a SubscriptionGroupConfig>,
     ConsumeAuthorizationRequest { group, topic, .. }: &ConsumeAuthorizationRequest<'_>,
-) -> Result<LiteConsumerGroupAttributes<'a>, RequestError> {
-    let attributes =
-        settings.and_then(|settings| LiteConsumerGroupAttributes::of(&settings.attributes));
+) -> Result<LiteGroupAttributes<'a>, RequestError> {
+    let attributes = settings.and_then(|settings| LiteGroupAttributes::of(&settings.attributes));
     let bound = attributes.filter(|attributes| attributes.parent_topic == *topic);
     bound.ok_or_else(|| {
         RequestError::new(

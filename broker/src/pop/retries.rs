@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::{MAX_RETRY_TOPIC_BYTES, Topic};
-use broker_core::pop::{GroupTopicPopLeases, PopSourceTopicKind, PopTopicKindAndQueueId};
+use broker_core::pop::{GroupTopicPopLeases, PopQueueId, PopSourceTopicKind};
 use bytes::Bytes;
 use protocol::body::{SubscriptionGroupConfig, TopicConfig};
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
@@ -270,7 +270,7 @@ fn migrate_to_pull(
 
     let target = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
     for id in 0..source.config.read_queue_nums {
-        let queue = PopTopicKindAndQueueId { topic_kind, id };
+        let queue = PopQueueId { topic_kind, id };
         let next_pop_offset = || {
             let topic_leases = broker.pop_leases.find(group, topic)?;
             let lease_queues = topic_leases.lock()?;

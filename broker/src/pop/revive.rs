@@ -12,7 +12,7 @@ use broker_core::metadata::topic::LEASE_TOPIC;
 use broker_core::pop::queue::{PopBatchId, PopLeaseChange};
 use broker_core::pop::record::PopLeaseRecordEncoder;
 use broker_core::pop::{
-    GroupTopicPopLeases, GroupTopicPopLeasesInner, PopLeaseTableLoader, PopTopicKindAndQueueId,
+    GroupTopicPopLeases, GroupTopicPopLeasesInner, PopLeaseTableLoader, PopQueueId,
 };
 use broker_core::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal};
 use bytes::Bytes;
@@ -134,14 +134,14 @@ impl Service for RunningPopReviveService {
 struct ReviveOffsetCommitState {
     committed_offset: i64,
     /// The next offset to commit, and the position up to which the log must be durable before that.
-    pending_offset_and_log_end: Option<(i64, u64)>,
+    pending_commit: Option<(i64, u64)>,
 }
 
 /// The queue, the batch and the offsets of messages whose lease has expired.
-type ExpiredPopBatch = (PopTopicKindAndQueueId, PopBatchId, Vec<i64>);
+type ExpiredPopBatch = (PopQueueId, PopBatchId, Vec<i64>);
 
 /// The queue, the batch and the offset of one message whose lease has expired.
-type ExpiredMessage = (PopTopicKindAndQueueId, PopBatchId, i64);
+type ExpiredMessage = (PopQueueId, PopBatchId, i64);
 
 impl PopReviveService {
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
@@ -199,7 +199,7 @@ impl PopReviveService {
 
         *progress = ReviveOffsetCommitState {
             committed_offset: begin,
-            pending_offset_and_log_end: None,
+            pending_commit: None,
         };
         let held_until = self.state.node.clock.now_ms() + HOLDER_GRACE_MS;
         let is_read = !self.is_stopped() && lease_table.replace(loader, generation, held_until);
@@ -220,7 +220,7 @@ impl PopReviveService {
         // A record that is older than the first message of its queue is about messages that are
         // gone: they have expired, or the topic was deleted and perhaps created again.
         let mut queue_starts = HashMap::new();
-        let mut applies = |position: i64, group: &str, topic: &str, id: PopTopicKindAndQueueId| {
+        let mut applies = |position: i64, group: &str, topic: &str, id: PopQueueId| {
             queue_starts
                 .entry((id.topic_kind.topic(group, topic).into_owned(), id.id))
                 .or_insert_with_key(|(topic, id)| store.query_consume_queue(topic, *id, 0, 1))
@@ -372,7 +372,7 @@ impl PopReviveService {
 
         // Commit the offset that an earlier round has proposed, once the log is durable up to
         // there.
-        let pending = &mut progress.pending_offset_and_log_end;
+        let pending = &mut progress.pending_commit;
         if let Some((offset, _)) = pending.take_if(|(_, required_end)| *required_end <= durable_end)
         {
             metadata.offsets.commit(GROUP, LEASE_TOPIC, 0, offset);
@@ -528,7 +528,7 @@ impl ExpiredPopReviver<'_> {
     }
 
     /// Whether the batch was extended with [`InvisibleTimeChange::keeps_reconsume_times`].
-    fn is_suspended(&self, queue: PopTopicKindAndQueueId, batch: PopBatchId) -> bool {
+    fn is_suspended(&self, queue: PopQueueId, batch: PopBatchId) -> bool {
         self.topic_leases.lock().is_some_and(|lease_queues| {
             let leases = lease_queues.queues.get(&queue);
             leases.is_some_and(|leases| leases.is_suspended(batch))

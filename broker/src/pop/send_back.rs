@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::retries::retry_properties;
 use crate::append::inner::{self, BrokerProducedMessage};
 use crate::append::remote;
-use crate::authorization::{AccessControlledRequest, AclResources, Authorized, joined};
+use crate::authorization::{AccessControlledRequest, AclResources, Authorized, group_resource};
 use crate::request_error::RequestError;
 
 /// The number of queues of a dead-letter topic (upstream `DLQ_NUMS_PER_GROUP`).
@@ -49,7 +49,7 @@ impl AccessControlledRequest for SendBackRequest {
 
     /// The topic is checked when the message has been read.
     fn resources(&self) -> AclResources<'_> {
-        smallvec![joined(&self.group)]
+        smallvec![group_resource(&self.group)]
     }
 }
 

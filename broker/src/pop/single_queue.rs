@@ -8,7 +8,7 @@ use broker_core::pop::queue::{
     MAX_BATCH, OrderedPopBatchInfo, OrderedPopDecision, PopLeaseChange, QueuePopLeases,
 };
 use broker_core::pop::record::PopLeaseRecordEncoder;
-use broker_core::pop::{GroupTopicPopLeases, GroupTopicPopLeasesInner, PopTopicKindAndQueueId};
+use broker_core::pop::{GroupTopicPopLeases, GroupTopicPopLeasesInner, PopQueueId};
 use bytes::BytesMut;
 use protocol::message::records;
 use runtime::sync::MutexGuard;
@@ -38,7 +38,7 @@ pub(super) struct SingleQueuePopContext<'a, 'b> {
     pub(super) topic_leases: &'a GroupTopicPopLeases,
     /// The topic under which the store has the queue.
     pub(super) stored_topic: &'a str,
-    pub(super) queue: PopTopicKindAndQueueId,
+    pub(super) queue: PopQueueId,
     pub(super) lease_record_topic: &'a Topic,
     pub(super) allows_blocking_reads: bool,
 }

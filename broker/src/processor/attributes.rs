@@ -8,7 +8,7 @@ use broker_core::metadata::topic::placement::ORDER_WRITER;
 use broker_core::metadata::topic::{InvalidTopicName, validate_name};
 use protocol::constants::{ORDER_PLACEMENT, PLACEMENT_BROKER, PLACEMENT_CLUSTER};
 use protocol::lite;
-use protocol::placement::{ORDER_QUEUES, OrderTopicQueueCounts, ParseOrderTopicQueueCountsError};
+use protocol::placement::{ORDER_QUEUES, OrderTopicQueueCounts, ParseQueueCountsError};
 use protocol::quota::{ATTRIBUTE_PREFIX, QuotaKind};
 
 use crate::request_error::RequestError;
@@ -41,7 +41,7 @@ pub(super) enum AttributeChangeError {
     #[error(transparent)]
     TopicName(#[from] InvalidTopicName),
     #[error(transparent)]
-    OrderQueues(#[from] ParseOrderTopicQueueCountsError),
+    OrderQueues(#[from] ParseQueueCountsError),
 }
 
 impl From<AttributeChangeError> for RequestError {
@@ -283,7 +283,7 @@ mod tests {
     fn groups_have_attributes_of_their_own() {
         let change = "+lite.bind.topic=T,+lite.sub.model=Exclusive,+lite.sub.client.quota=-1";
         let attributes = alter(of_groups, None, change).unwrap();
-        let read = lite::LiteConsumerGroupAttributes::of(&attributes).unwrap();
+        let read = lite::LiteGroupAttributes::of(&attributes).unwrap();
         assert_eq!(
             (
                 read.parent_topic,

@@ -14,7 +14,7 @@ use remoting::connection::Connection;
 
 use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, body, ok};
 use crate::authorization::{
-    AccessControlledRequest, AclResources, Authorized, Principal, joined, resource,
+    AccessControlledRequest, AclResources, Authorized, Principal, group_resource, resource,
 };
 use crate::pull::subscription;
 
@@ -57,7 +57,7 @@ impl AccessControlledRequest for HeartbeatData {
                 let topic = subscription.topic.as_str().into();
                 resource(AclResourceType::Topic, topic, AclActionSet::SUB)
             }));
-            resources.push(joined(&consumer.group_name));
+            resources.push(group_resource(&consumer.group_name));
         }
         resources
     }

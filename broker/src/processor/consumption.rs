@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::Topic;
-use broker_core::pop::{GroupTopicPopLeases, PopSourceTopicKind, PopTopicKindAndQueueId};
+use broker_core::pop::{GroupTopicPopLeases, PopQueueId, PopSourceTopicKind};
 use protocol::body::{
     ConsumeQueueData, ConsumeStats, ConsumeStatsList, GroupList, MessageQueue, OffsetWrapper,
     QueryConsumeQueueResponseBody, QueryConsumeTimeSpanBody, QueryCorrectionOffsetBody,
@@ -14,9 +14,9 @@ use protocol::body::{
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, ok, ok_json, ok_keyed};
-use crate::authorization::{Principal, inspected};
+use crate::authorization::{Principal, inspect_resource};
 use crate::backlog::BacklogScanner;
-use crate::group_topics::{ConsumerGroupTopicsSnapshot, groups_of_topic};
+use crate::group_topics::{ConsumerGroupTopics, groups_of_topic};
 use crate::pop::lite_lag::{LiteConsumerGroupLag, bound_parent};
 
 /// Separates topics in the `topicList` of GET_CONSUME_STATS.
@@ -34,7 +34,7 @@ pub(crate) fn get_consume_stats(
     let group = request.text("consumerGroup")?;
     let requested_topic = request.text_or_blank("topic");
     let requested_list = request.text_or_blank("topicList");
-    let group_topics = ConsumerGroupTopicsSnapshot::of(broker, group);
+    let group_topics = ConsumerGroupTopics::of(broker, group);
     let topics: BTreeSet<String> = match (requested_topic, requested_list) {
         ("", "") => group_topics.in_statistics(),
         ("", list) => list
@@ -56,7 +56,7 @@ pub(crate) fn get_consume_stats(
         stats.lite_lag = Some(lag.unacked_message_count);
         stats.lite_lag_ms = Some(lag.age_ms(broker.node.clock.now_ms()));
         stats.consume_tps = broker.node.stats.group_tps(&lag.parent_topic, group);
-        if principal.may(request.code, inspected(&lag.parent_topic)) {
+        if principal.may(request.code, inspect_resource(&lag.parent_topic)) {
             stats.lite_lag_top_k = lag.top_lite_topics_by_count;
         }
     }
@@ -85,7 +85,7 @@ pub(crate) fn get_broker_consume_stats(
     let scanner = BacklogScanner::new(broker);
     for group in broker.metadata.groups.names() {
         let mut group_stats = Vec::new();
-        for name in ConsumerGroupTopicsSnapshot::of(broker, &group).in_statistics() {
+        for name in ConsumerGroupTopics::of(broker, &group).in_statistics() {
             let Some(topic) = broker.metadata.topics.get(&name) else {
                 continue;
             };
@@ -183,7 +183,7 @@ fn add_consume_stats(
 
 /// Returns the first offset of a queue that was never popped, or `None` if the queue has no leases.
 fn next_pop_offset(leases: &GroupTopicPopLeases, queue_id: i32) -> Option<i64> {
-    let queue = PopTopicKindAndQueueId {
+    let queue = PopQueueId {
         topic_kind: PopSourceTopicKind::Topic,
         id: queue_id,
     };
@@ -238,7 +238,7 @@ pub(crate) fn query_topics_by_consumer(
 ) -> RequestHandlerResult {
     let group = request.text("group")?;
     let mut topics = broker.metadata.offsets.topics_of_group(group);
-    topics.extend(ConsumerGroupTopicsSnapshot::of(broker, group).in_statistics());
+    topics.extend(ConsumerGroupTopics::of(broker, group).in_statistics());
     let response = ok_json(&TopicList {
         broker_addr: Some(broker.node.address()),
         topic_list: topics,
@@ -360,7 +360,7 @@ fn clone_offsets(broker: &BrokerState, request: &RemotingCommand) -> RequestHand
         topic => BTreeSet::from([topic.to_owned()]),
     };
 
-    let source_topics = ConsumerGroupTopicsSnapshot::of(broker, source);
+    let source_topics = ConsumerGroupTopics::of(broker, source);
     for topic in topics {
         if broker.metadata.topics.get(&topic).is_none() {
             tracing::warn!(

@@ -5,18 +5,18 @@ use std::sync::Arc;
 use broker_core::BrokerState;
 use broker_core::ack::{PendingSendAck, SendAck, SendAckPayload};
 use bytes::BytesMut;
-use protocol::command::OwnedRequestCorrelationFields;
+use protocol::command::OwnedCorrelationFields;
 use protocol::response_code;
 use remoting::Connection;
 use remoting::server::RemotingRequestView;
 use tokio::time::Instant;
 
-use crate::append::group_commit::{ResponseDurabilityRequirement, SendAckWriter};
+use crate::append::group_commit::{DurabilityRequirement, SendAckWriter};
 
 /// The details of a request that are needed to respond to it later.
 #[derive(Clone, Copy)]
 pub(super) struct DeferredResponseContext {
-    pub(super) correlation: OwnedRequestCorrelationFields,
+    pub(super) correlation: OwnedCorrelationFields,
     request_frame_bytes: usize,
     pub(super) received_at: Instant,
 }
@@ -34,9 +34,9 @@ impl DeferredResponseContext {
     pub(super) fn pending(
         &self,
         payload: SendAckPayload,
-        target: ResponseDurabilityRequirement,
+        target: DurabilityRequirement,
     ) -> PendingSendAck {
-        let ResponseDurabilityRequirement {
+        let DurabilityRequirement {
             ack_level: level,
             end_phy_offset,
             pending_ack_table_epoch: ack_epoch,

@@ -23,9 +23,8 @@ use super::{
 };
 use crate::authorization::Principal;
 use crate::forward::{
-    FLAG_FORWARDED, ForwardToMasterDecision, ForwardToMasterPolicy, ForwardedRequestOrigin,
-    MASTER_TERM, MasterForwardingConnection, MasterToClientRequestHandler,
-    PerClientMasterForwarder, is_poll,
+    ClientForwarder, FLAG_FORWARDED, ForwardDecision, ForwardPolicy, ForwardedRequestOrigin,
+    MASTER_TERM, MasterLink, MasterRequestHandler, is_poll,
 };
 use crate::pull::subscription;
 use crate::request_error::busy;
@@ -39,7 +38,7 @@ impl ForwardedRequestOrigin for Arc<Connection> {
         Connection::id(self)
     }
 
-    fn request_handler(&self) -> MasterToClientRequestHandler {
+    fn request_handler(&self) -> MasterRequestHandler {
         let client = Arc::clone(self);
         Box::new(move |master, request| {
             if client.is_congested() {
@@ -76,7 +75,7 @@ pub(super) fn intercept(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     principal: &Principal,
-    forwarder: &mut PerClientMasterForwarder,
+    forwarder: &mut ClientForwarder,
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) -> Interception {
@@ -94,20 +93,20 @@ pub(super) fn intercept(
 
     // Authorize lease changes here, because an Apache master would serve them with this broker's
     // permissions.
-    if policy == ForwardToMasterPolicy::AlsoWithFixedRoles
-        && matches!(decision, ForwardToMasterDecision::Forward(_))
+    if policy == ForwardPolicy::AlsoWithFixedRoles
+        && matches!(decision, ForwardDecision::Forward(_))
         && let Err(error) = pop::authorize_lease_change(broker, principal, request)
     {
-        decision = ForwardToMasterDecision::Refuse(error);
+        decision = ForwardDecision::Refuse(error);
     }
 
     let error = match decision {
-        ForwardToMasterDecision::Local => return Interception::ServeLocally,
-        ForwardToMasterDecision::Hold(delay) => {
+        ForwardDecision::Local => return Interception::ServeLocally,
+        ForwardDecision::Hold(delay) => {
             connection.defer_request(delay);
             return Interception::Handled;
         }
-        ForwardToMasterDecision::Refuse(error) => {
+        ForwardDecision::Refuse(error) => {
             // A oneway send is set aside, so that the client's other requests are still rejected in
             // time.
             if header.is_oneway()
@@ -118,18 +117,18 @@ pub(super) fn intercept(
             }
             error
         }
-        ForwardToMasterDecision::Forward(link) if link.is_congested() => {
+        ForwardDecision::Forward(link) if link.is_congested() => {
             connection.defer_request(BACKPRESSURE_PAUSE);
             return Interception::Handled;
         }
-        ForwardToMasterDecision::Forward(link) if header.is_oneway() => {
+        ForwardDecision::Forward(link) if header.is_oneway() => {
             let principal = access::signer(broker, connection, principal, request);
             if !link.try_send_oneway(broker, &principal, request) {
                 connection.defer_request(BACKPRESSURE_PAUSE);
             }
             return Interception::Handled;
         }
-        ForwardToMasterDecision::Forward(link) => {
+        ForwardDecision::Forward(link) => {
             let weight = request.frame_len.max(MIN_REQUEST_WEIGHT);
             if let Some(memory) = reserve(broker, connection, weight) {
                 forward(broker, connection, principal, &link, request, memory);
@@ -172,19 +171,16 @@ pub(super) fn reserve(
 }
 
 /// Returns when a request is forwarded to the master, or `None` if it is always served locally.
-fn policy(
-    broker: &BrokerState,
-    request: &RemotingRequestView<'_>,
-) -> Option<ForwardToMasterPolicy> {
+fn policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Option<ForwardPolicy> {
     match request.header.code {
         code::SEND_MESSAGE
         | code::SEND_MESSAGE_V2
         | code::SEND_BATCH_MESSAGE
         | code::END_TRANSACTION
         | code::POP_MESSAGE
-        | code::POP_LITE_MESSAGE => Some(ForwardToMasterPolicy::Always),
+        | code::POP_LITE_MESSAGE => Some(ForwardPolicy::Always),
         code::ACK_MESSAGE | code::BATCH_ACK_MESSAGE | code::CHANGE_MESSAGE_INVISIBLETIME => {
-            Some(ForwardToMasterPolicy::AlsoWithFixedRoles)
+            Some(ForwardPolicy::AlsoWithFixedRoles)
         }
         code::PULL_MESSAGE | code::LITE_PULL_MESSAGE => pull_policy(broker, request),
         other => RequestDispatchEntry::of(other)?.forward,
@@ -196,15 +192,12 @@ fn policy(
 /// With `slaveReadEnable`, a slave serves the pulls that are meant for it, unless they would wait
 /// for new messages. It recognizes them by the missing commit offset, which consumers send only to
 /// a master.
-fn pull_policy(
-    broker: &BrokerState,
-    request: &RemotingRequestView<'_>,
-) -> Option<ForwardToMasterPolicy> {
+fn pull_policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Option<ForwardPolicy> {
     if !broker.node.elects_master() {
         return None;
     }
     if !broker.node.config().slave_read_enable {
-        return Some(ForwardToMasterPolicy::Read);
+        return Some(ForwardPolicy::Read);
     }
 
     let pull = PullHeader::parse(&request.header).ok()?;
@@ -228,12 +221,11 @@ fn pull_policy(
     let is_for_master =
         has_flag(pull_sys_flag::COMMIT_OFFSET) || would_wait() || lacks_subscription();
     if is_for_master {
-        return Some(ForwardToMasterPolicy::IfReachable);
+        return Some(ForwardPolicy::IfReachable);
     }
 
     // Even a slave that is still catching up serves the messages that it has.
-    (broker.node.role.role() == ReplicaRole::Undecided)
-        .then_some(ForwardToMasterPolicy::IfUndecided)
+    (broker.node.role.role() == ReplicaRole::Undecided).then_some(ForwardPolicy::IfUndecided)
 }
 
 /// Sends a request to the master, and relays the response to the client from a separate task, which
@@ -242,7 +234,7 @@ fn forward(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     principal: &Principal,
-    link: &Arc<MasterForwardingConnection>,
+    link: &Arc<MasterLink>,
     request: &RemotingRequestView<'_>,
     memory: MemoryReservation,
 ) {

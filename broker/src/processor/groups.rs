@@ -20,7 +20,9 @@ use super::handler::{
 };
 use super::topics::{confirm_deletion, delete_topics};
 use super::users::check_quota_change;
-use crate::authorization::{AccessControlledRequest, AclResources, Authorizer, Principal, joined};
+use crate::authorization::{
+    AccessControlledRequest, AclResources, Authorizer, Principal, group_resource,
+};
 use crate::pop::leases;
 use crate::pop::retries::pop_retry_topics;
 use crate::pull::subscription::READ_FORBIDDEN_BIT;
@@ -148,7 +150,7 @@ impl AccessControlledRequest for GroupCreation<'_> {
     }
 
     fn resources(&self) -> AclResources<'_> {
-        smallvec![joined(self.0)]
+        smallvec![group_resource(self.0)]
     }
 }
 

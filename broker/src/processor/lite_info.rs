@@ -7,12 +7,12 @@ use broker_core::BrokerState;
 use broker_core::metadata::topic::Topic;
 use protocol::body::*;
 use protocol::header::*;
-use protocol::lite::{self, LiteConsumerGroupAttributes};
+use protocol::lite::{self, LiteGroupAttributes};
 use protocol::{RemotingCommand, response_code};
 use store::ReadError;
 
 use super::handler::{RequestError, RequestHandlerResult, ok, ok_json};
-use crate::authorization::{Principal, inspected, names_of, wanting};
+use crate::authorization::{Principal, inspect_resource, names_of, required_permissions};
 use crate::pop::lite_lag::{LiteConsumerGroupLag, bound_parent, first_unacknowledged};
 use crate::pop::pop_request::topic_of;
 
@@ -146,8 +146,12 @@ pub(crate) fn get_lite_group_info(
     let name = header.lite_topic.as_ref().filter(|name| !name.is_empty());
 
     let body = with_bound_group(broker, group, |bound| {
-        let parent = [inspected(bound.parent_topic)];
-        principal.check(request.code, || wanting(&parent), || names_of(&parent))?;
+        let parent = [inspect_resource(bound.parent_topic)];
+        principal.check(
+            request.code,
+            || required_permissions(&parent),
+            || names_of(&parent),
+        )?;
         let lag = match name {
             Some(name) => lag_in_one(broker, group, &bound, name),
             None => lag_in_all(
@@ -193,7 +197,7 @@ fn lag_in_all(
 fn lag_in_one(
     broker: &BrokerState,
     group: &str,
-    binding: &LiteConsumerGroupAttributes<'_>,
+    binding: &LiteGroupAttributes<'_>,
     name: &str,
 ) -> Result<GetLiteGroupInfoResponseBody, ReadError> {
     let queue = lite::queue_name(binding.parent_topic, name);
@@ -254,13 +258,13 @@ fn parent(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, RequestError> 
 fn with_bound_group<T>(
     broker: &BrokerState,
     group: &str,
-    read: impl FnOnce(LiteConsumerGroupAttributes<'_>) -> T,
+    read: impl FnOnce(LiteGroupAttributes<'_>) -> T,
 ) -> Result<T, RequestError> {
     let settings = broker.metadata.groups.find(group).ok_or_else(|| {
         let remark = format!("the group {group} does not exist");
         RequestError::new(response_code::SUBSCRIPTION_GROUP_NOT_EXIST, remark)
     })?;
-    let bound = LiteConsumerGroupAttributes::of(&settings.attributes).ok_or_else(|| {
+    let bound = LiteGroupAttributes::of(&settings.attributes).ok_or_else(|| {
         let remark = format!("the group {group} has no attribute {}", lite::BIND_TOPIC);
         RequestError::new(response_code::INVALID_PARAMETER, remark)
     })?;

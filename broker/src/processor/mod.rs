@@ -62,7 +62,7 @@ use self::send_back::RefusalPolicy;
 use self::throttled_sends::ThrottledSends;
 use crate::authorization::{Authorizer, Principal};
 use crate::context::BrokerContext;
-use crate::forward::{FLAG_FORWARDED, PerClientMasterForwarder, check_target};
+use crate::forward::{ClientForwarder, FLAG_FORWARDED, check_target};
 use crate::pull::quotas;
 use crate::pull::subscription;
 use crate::request_error::busy;
@@ -121,7 +121,7 @@ pub struct RemotingConnectionState {
     skips_namespace: bool,
     quota_permits: ConnectionQuotaPermits,
     throttled_sends: ThrottledSends,
-    forwarder: PerClientMasterForwarder,
+    forwarder: ClientForwarder,
 }
 
 /// One listening port of the broker.

@@ -16,12 +16,12 @@ use broker_core::ack::{PendingSendAck, SendAckPayload};
 use broker_core::pop::handle::ReceiptHandle;
 use broker_core::pop::queue::{MAX_BATCH, PopBatchId};
 use broker_core::pop::record::PopLeaseRecordEncoder;
-use broker_core::pop::{PopSourceTopicKind, PopTopicKindAndQueueId};
+use broker_core::pop::{PopQueueId, PopSourceTopicKind};
 use broker_core::quota::ConnectionQuotaPermits;
 use bytes::{Bytes, BytesMut};
 use config::broker::BrokerConfig;
 use protocol::body::BatchAckMessageRequestBody;
-use protocol::command::OwnedRequestCorrelationFields;
+use protocol::command::OwnedCorrelationFields;
 use protocol::header::{
     AckMessageRequestHeader, ChangeInvisibleTimeRequestHeader, ChangeInvisibleTimeResponseHeader,
     NotificationRequestHeader, NotificationResponseHeader, PeekMessageRequestHeader,
@@ -275,11 +275,11 @@ fn empty_response(job: &ValidatedPopRequest, code: i32) -> RemotingCommand {
 }
 
 /// Appends a queue's entry to a semicolon-separated list in the response header.
-fn push_entry(list: &mut String, queue: PopTopicKindAndQueueId, value: std::fmt::Arguments<'_>) {
+fn push_entry(list: &mut String, queue: PopQueueId, value: std::fmt::Arguments<'_>) {
     if !list.is_empty() {
         list.push(';');
     }
-    let PopTopicKindAndQueueId { topic_kind, id } = queue;
+    let PopQueueId { topic_kind, id } = queue;
     let _ = write!(list, "{} {id} {value}", topic_kind as u8);
 }
 
@@ -289,7 +289,7 @@ fn pop_response(
     job: &ValidatedPopRequest,
     popped: PopResult,
     namespace: Option<&Namespace>,
-    reply: &OwnedRequestCorrelationFields,
+    reply: &OwnedCorrelationFields,
 ) -> Bytes {
     let header = pop_response_header(job, &popped);
 
@@ -688,7 +688,7 @@ impl SingleLeaseFields {
             }
         };
         let message = PoppedMessageId {
-            queue: PopTopicKindAndQueueId {
+            queue: PopQueueId {
                 topic_kind,
                 id: queue_id,
             },
@@ -761,7 +761,7 @@ fn read_batch_acks(
         })?;
         let is_set = |index: &usize| bits[index / 8] & (1 << (index % 8)) != 0;
 
-        let queue = PopTopicKindAndQueueId {
+        let queue = PopQueueId {
             topic_kind,
             id: ack.queue_id,
         };
@@ -811,7 +811,7 @@ impl LeaseRequest {
     fn execute(
         &self,
         broker: &BrokerState,
-        reply: &OwnedRequestCorrelationFields,
+        reply: &OwnedCorrelationFields,
         writer: &mut PopLeaseRecordEncoder,
     ) -> SendAckPayload {
         match self {

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::authorization::Principal;
 use crate::context::BrokerContext;
-use crate::forward::ForwardToMasterPolicy;
+use crate::forward::ForwardPolicy;
 use crate::replication::ha::{metadata_sync, peer};
 
 /// A response that is computed asynchronously.
@@ -65,7 +65,7 @@ pub(super) struct RequestDispatchEntry {
     pub(super) master_only: bool,
     /// When a member that is not the master forwards the request, in a group that elects its
     /// master.
-    pub(super) forward: Option<ForwardToMasterPolicy>,
+    pub(super) forward: Option<ForwardPolicy>,
     /// Whether a successful response promises that a topic or group exists or is deleted. Such a
     /// response waits until the change is on disk, or committed by a dledger group, and until the
     /// name servers know it. Upstream does the same: a consumer asks for the route of its retry
@@ -137,11 +137,11 @@ impl RequestDispatchEntry {
     const fn on_master(self) -> Self {
         Self {
             master_only: true,
-            ..self.forward(ForwardToMasterPolicy::Always)
+            ..self.forward(ForwardPolicy::Always)
         }
     }
 
-    const fn forward(self, policy: ForwardToMasterPolicy) -> Self {
+    const fn forward(self, policy: ForwardPolicy) -> Self {
         Self {
             forward: Some(policy),
             ..self
@@ -205,7 +205,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
         code::CONSUMER_SEND_MSG_BACK,
         send_back::consumer_send_msg_back,
     )
-    .forward(ForwardToMasterPolicy::Always),
+    .forward(ForwardPolicy::Always),
     RequestDispatchEntry::authorizing(
         code::RESUME_CHECK_HALF_MESSAGE,
         transaction::resume_check_half_message,
@@ -226,44 +226,44 @@ const ROUTES: &[RequestDispatchEntry] = &[
         code::GET_CONSUMER_LIST_BY_GROUP,
         consumer_manage::get_consumer_list_by_group,
     )
-    .forward(ForwardToMasterPolicy::IfReachable)
+    .forward(ForwardPolicy::IfReachable)
     .needs(RequiredPermission::group(A::SUB.or(A::GET))),
     RequestDispatchEntry::relay(code::QUERY_CONSUMER_OFFSET, |b, p, r| {
         Box::pin(consumer_manage::query_consumer_offset(b, p, r))
     })
-    .forward(ForwardToMasterPolicy::AfterHandover)
+    .forward(ForwardPolicy::AfterHandover)
     .needs(RequiredPermission::both(A::SUB.or(A::GET))),
     RequestDispatchEntry::client(
         code::UPDATE_CONSUMER_OFFSET,
         consumer_manage::update_consumer_offset,
     )
-    .forward(ForwardToMasterPolicy::AfterHandover)
+    .forward(ForwardPolicy::AfterHandover)
     .needs(RequiredPermission::both(A::SUB.or(A::UPDATE))),
     RequestDispatchEntry::authorizing(
         code::SEARCH_OFFSET_BY_TIMESTAMP,
         consumer_manage::search_offset_by_timestamp,
     )
-    .forward(ForwardToMasterPolicy::IfUndecided)
+    .forward(ForwardPolicy::IfUndecided)
     .needs(RequiredPermission::topic(A::GET).or_consumer()),
     RequestDispatchEntry::client(code::GET_MAX_OFFSET, consumer_manage::get_max_offset)
-        .forward(ForwardToMasterPolicy::IfUndecided)
+        .forward(ForwardPolicy::IfUndecided)
         .needs(RequiredPermission::topic(A::GET).or_consumer()),
     RequestDispatchEntry::inline(code::GET_MIN_OFFSET, consumer_manage::get_min_offset)
-        .forward(ForwardToMasterPolicy::IfUndecided)
+        .forward(ForwardPolicy::IfUndecided)
         .needs(RequiredPermission::topic(A::GET).or_consumer()),
     RequestDispatchEntry::blocking(
         code::GET_EARLIEST_MSG_STORETIME,
         consumer_manage::get_earliest_msg_storetime,
     )
-    .forward(ForwardToMasterPolicy::IfUndecided)
+    .forward(ForwardPolicy::IfUndecided)
     .needs(RequiredPermission::topic(A::GET).or_consumer()),
     RequestDispatchEntry::relay(code::LOCK_BATCH_MQ, |b, _, r| {
         Box::pin(consumer_manage::lock_batch_mq(b, r))
     })
-    .forward(ForwardToMasterPolicy::Always)
+    .forward(ForwardPolicy::Always)
     .needs(RequiredPermission::both(A::SUB).in_body(access::of_lock)),
     RequestDispatchEntry::inline(code::UNLOCK_BATCH_MQ, consumer_manage::unlock_batch_mq)
-        .forward(ForwardToMasterPolicy::Always)
+        .forward(ForwardPolicy::Always)
         .needs(RequiredPermission::both(A::SUB).in_body(access::of_lock)),
     RequestDispatchEntry::inline(
         code::UPDATE_AND_CREATE_TOPIC,
@@ -284,10 +284,10 @@ const ROUTES: &[RequestDispatchEntry] = &[
             .admin_only(),
     ),
     RequestDispatchEntry::blocking(code::DELETE_TOPIC_IN_BROKER, topics::delete_topic)
-        .forward(ForwardToMasterPolicy::Always)
+        .forward(ForwardPolicy::Always)
         .needs(RequiredPermission::topic(A::DELETE).admin_only()),
     RequestDispatchEntry::blocking(code::DELETE_TOPIC_IN_BROKER_LIST, topics::delete_topic_list)
-        .forward(ForwardToMasterPolicy::Always)
+        .forward(ForwardPolicy::Always)
         .needs(
             RequiredPermission::topic(A::DELETE)
                 .in_body(access::of_deleted_topics)
@@ -428,12 +428,12 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::relay(code::SEND_REPLY_MESSAGE, |b, from, r| {
         Box::pin(reply::send_reply_message(b, from, r))
     })
-    .forward(ForwardToMasterPolicy::Always)
+    .forward(ForwardPolicy::Always)
     .needs(RequiredPermission::topic(A::PUB)),
     RequestDispatchEntry::relay(code::SEND_REPLY_MESSAGE_V2, |b, from, r| {
         Box::pin(reply::send_reply_message(b, from, r))
     })
-    .forward(ForwardToMasterPolicy::Always)
+    .forward(ForwardPolicy::Always)
     .needs(RequiredPermission::topic(A::PUB)),
     RequestDispatchEntry::relay(code::INVOKE_BROKER_TO_GET_CONSUMER_STATUS, |b, _, r| {
         Box::pin(relay::get_consumer_status(b, r))
@@ -459,7 +459,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::inline(code::FORWARDING_BARRIER, |_, _| {
         Ok(RemotingCommand::response(response_code::SUCCESS))
     })
-    .forward(ForwardToMasterPolicy::IfReachable)
+    .forward(ForwardPolicy::IfReachable)
     .needs(RequiredPermission::BROKER),
     RequestDispatchEntry::blocking(code::GET_UNREAD_MESSAGES, unread::get_unread_messages)
         .on_master()
@@ -547,7 +547,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::relay(code::RECALL_MESSAGE, |b, from, r| {
         Box::pin(recall::recall_message(b, from, r))
     })
-    .forward(ForwardToMasterPolicy::Always)
+    .forward(ForwardPolicy::Always)
     .needs(RequiredPermission::TYPED),
     RequestDispatchEntry::inline(
         code::NOTIFY_MIN_BROKER_ID_CHANGE,
@@ -605,7 +605,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::relay(code::QUERY_ASSIGNMENT, |b, _, r| {
         Box::pin(assignment::query_assignment(b, r))
     })
-    .forward(ForwardToMasterPolicy::IfReachable)
+    .forward(ForwardPolicy::IfReachable)
     .needs(RequiredPermission::both(A::SUB).in_body(access::of_assignment)),
     RequestDispatchEntry::blocking(
         code::SET_MESSAGE_REQUEST_MODE,
@@ -614,17 +614,17 @@ const ROUTES: &[RequestDispatchEntry] = &[
     .on_master()
     .needs(RequiredPermission::cluster(A::UPDATE)),
     RequestDispatchEntry::authorizing(code::PEEK_MESSAGE, pop::peek_message)
-        .forward(ForwardToMasterPolicy::Read),
+        .forward(ForwardPolicy::Read),
     RequestDispatchEntry::relay(code::NOTIFICATION, |b, from, r| {
         Box::pin(pop::notification(b, from, r))
     })
-    .forward(ForwardToMasterPolicy::Read)
+    .forward(ForwardPolicy::Read)
     .needs(RequiredPermission::TYPED),
     RequestDispatchEntry::new(
         code::LITE_SUBSCRIPTION_CTL,
         RequestCodeHandler::Subscribing(lite_subscription::change_lite_subscriptions),
     )
-    .forward(ForwardToMasterPolicy::Always)
+    .forward(ForwardPolicy::Always)
     .needs(RequiredPermission::TYPED),
     RequestDispatchEntry::blocking(code::GET_BROKER_LITE_INFO, lite_info::get_broker_lite_info)
         .needs(RequiredPermission::cluster(A::GET)),
@@ -636,16 +636,16 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::blocking(code::GET_LITE_TOPIC_INFO, lite_info::get_lite_topic_info)
         .needs(RequiredPermission::topic(A::GET)),
     RequestDispatchEntry::blocking(code::GET_LITE_CLIENT_INFO, lite_info::get_lite_client_info)
-        .forward(ForwardToMasterPolicy::IfReachable)
+        .forward(ForwardPolicy::IfReachable)
         .needs(RequiredPermission::both(A::GET)),
     RequestDispatchEntry::authorizing(code::GET_LITE_GROUP_INFO, lite_info::get_lite_group_info)
-        .forward(ForwardToMasterPolicy::IfReachable)
+        .forward(ForwardPolicy::IfReachable)
         .needs(RequiredPermission::group(A::GET)),
     RequestDispatchEntry::blocking(
         code::TRIGGER_LITE_DISPATCH,
         lite_info::trigger_lite_dispatch,
     )
-    .forward(ForwardToMasterPolicy::Always)
+    .forward(ForwardPolicy::Always)
     .needs(RequiredPermission::group(A::SUB)),
     RequestDispatchEntry::inline(code::POLLING_INFO, pop::polling_info)
         .needs(RequiredPermission::both(A::GET)),
@@ -1089,7 +1089,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn every_request_is_decided_as_the_reference_says() {
+    async fn plain_acl_permissions_of_every_request_match_the_reference() {
         let directory = tempfile::tempdir().unwrap();
         let accounts = "accounts:\n- {accessKey: somebody, secretKey: secret-1, topicPerms: [own=PUB|SUB, sent=PUB], groupPerms: [own=SUB]}\n- {accessKey: administrator, secretKey: secret-2, admin: true}\n";
         std::fs::write(directory.path().join("plain_acl.yml"), accounts).unwrap();
@@ -1318,7 +1318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_has_one_row() {
+    fn each_request_code_has_only_one_route() {
         let mut seen = HashSet::new();
         for code in served().chain(NOT_SERVED.iter().map(|(code, _)| *code)) {
             assert!(seen.insert(code), "{code} has two rows");

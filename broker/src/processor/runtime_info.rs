@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_as_upstream_writes_them() {
+    fn uptime_and_sizes_are_formatted_as_upstream_does() {
         assert_eq!(
             runtime_text(Duration::from_millis(167_400)),
             "[ 0 days, 0 hours, 2 minutes, 47 seconds ]"

@@ -22,8 +22,8 @@ use crate::append::static_topics::translate_send;
 use crate::authorization::Principal;
 use crate::context::BrokerContext;
 use crate::send::put::{
-    AppendedMessage, MessageAppender, ProducerSendRequest, ResolvedTopic,
-    TransactionOrRecallHandle, wait_for_new_topic,
+    AppendedMessage, MessageAppender, ProducerHandle, ProducerSendRequest, ResolvedTopic,
+    wait_for_new_topic,
 };
 use crate::send::quotas::SendNotAppendedReason;
 
@@ -121,8 +121,8 @@ fn queue_ack(
 ) {
     let appended = stored.appended;
     let payload = match stored.handle {
-        Some(TransactionOrRecallHandle::Transaction(id)) => SendAckPayload::HalfMessage(id),
-        Some(TransactionOrRecallHandle::Recall(handle)) => SendAckPayload::Waiting(handle),
+        Some(ProducerHandle::Transaction(id)) => SendAckPayload::HalfMessage(id),
+        Some(ProducerHandle::Recall(handle)) => SendAckPayload::Waiting(handle),
         None if appended.records.len() > 1 => {
             SendAckPayload::Batch(appended.records[1..].iter().map(|r| r.phy_offset).collect())
         }

@@ -13,7 +13,7 @@ use protocol::{RemotingCommand, lite};
 use store::{LIGHT_QUEUE_PREFIX, TIMER_TOPIC};
 
 use super::handler::{RequestError, RequestHandlerResult, ok_json};
-use crate::group_topics::{ConsumerGroupTopicsSnapshot, popped_topic};
+use crate::group_topics::{ConsumerGroupTopics, popped_topic};
 use crate::pop::lite_lag::{LiteConsumerGroupLag, unclaimed_messages};
 
 /// Serves GET_UNREAD_MESSAGES. It opens the queues of all topics, so it may block.
@@ -76,7 +76,7 @@ fn topics_by_group(broker: &BrokerState) -> TopicsByConsumerGroup {
 
     let mut group_topics = TopicsByConsumerGroup::new();
     for group in groups {
-        let topics = ConsumerGroupTopicsSnapshot::of(broker, &group).all();
+        let topics = ConsumerGroupTopics::of(broker, &group).all();
         group_topics.insert(group, topics);
     }
     add_retry_topics(broker, &mut group_topics);
@@ -107,7 +107,7 @@ fn add_retry_topics(broker: &BrokerState, group_topics: &mut TopicsByConsumerGro
                 .map_or(suffix, String::as_str)
         };
 
-        if ConsumerGroupTopicsSnapshot::of(broker, group).reads(name) {
+        if ConsumerGroupTopics::of(broker, group).reads(name) {
             let topics = group_topics.entry(group.to_owned()).or_default();
             topics.insert(name.to_owned());
         }
@@ -126,7 +126,7 @@ fn unread_by_group(
         // that are offline.
         let counted_topics = match &members {
             Some(members) if members.has_only_broadcasting_members() => {
-                &ConsumerGroupTopicsSnapshot::of(broker, group).committed()
+                &ConsumerGroupTopics::of(broker, group).committed()
             }
             _ => subscribed_topics,
         };

@@ -30,7 +30,7 @@ use protocol::namespace::Namespace;
 use protocol::pull::{OutgoingPullResponseHeader, encode_pull_response};
 use protocol::{RemotingCommand, response_code};
 use remoting::Connection;
-use remoting::connection::LargeResponseQueuePermit;
+use remoting::connection::LargeResponsePermit;
 use store::{
     GetMessageRequest, GetMessageResult, GetMessageStatus, MessageFilter, NonBlockingGetOutcome,
 };
@@ -46,7 +46,7 @@ const MAX_MEMORY_WAIT: Duration = Duration::from_secs(20);
 
 /// The resources for a large response, which a pull obtains in [`wait_for_room`].
 struct ResponsePermit {
-    large_response_permit: LargeResponseQueuePermit,
+    large_response_permit: LargeResponsePermit,
     memory: MemoryReservation,
 }
 

@@ -20,7 +20,7 @@ use store::ConsumeQueue;
 
 use super::forks::Consumer;
 use crate::append::static_topics::physical_queue;
-use crate::authorization::{AccessControlledRequest, AclResources, Principal, consumed};
+use crate::authorization::{AccessControlledRequest, AclResources, Principal, consume_resources};
 use crate::request_error::{RequestError, forbidden, no_memory_for_poll};
 
 /// Bits of a pull's `sysFlag`.
@@ -53,7 +53,7 @@ impl AccessControlledRequest for PullRequest<'_> {
     }
 
     fn resources(&self) -> AclResources<'_> {
-        consumed(&self.header.consumer_group, &self.header.topic)
+        consume_resources(&self.header.consumer_group, &self.header.topic)
     }
 }
 

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_no_room_at_once_and_a_bound_of_the_log_only_after_a_while() {
+    fn full_disk_is_unhealthy_at_once_and_append_limit_after_stall_timeout() {
         let now = Instant::now();
         let mut room = monitor(now);
         let full = CommitLogHealthSample {
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_background_flush_that_hangs_is_no_room_in_the_end() {
+    fn a_hanging_background_flush_eventually_makes_the_log_unhealthy() {
         let now = Instant::now();
         let mut room = monitor(now);
         let late = DUE + FLUSH_STALL;

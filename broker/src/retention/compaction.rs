@@ -16,9 +16,7 @@ use broker_core::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal
 use broker_core::stored_message::copy_of;
 use protocol::message::MessageRecordView;
 use runtime::sync::Mutex;
-use store::{
-    CompactionKeyNewestRecord, ConsumeQueue, PutError, QueueRangeCompactionScan, error_chain,
-};
+use store::{CompactionScan, ConsumeQueue, NewestKeyRecord, PutError, error_chain};
 
 use crate::append::properties::{LIGHT_QUEUE_PROPERTIES, remove_properties};
 
@@ -65,7 +63,7 @@ enum CompactionError {
 
 /// The part of the log that may be deleted.
 #[derive(Clone, Copy, Debug, Default)]
-struct DeletableCommitLogPrefix {
+struct DeletableLogPrefix {
     end_phy_offset: u64,
     /// `MessageStore::truncation_count` when the prefix was determined. If visible records were
     /// truncated later, the newer records of some keys may be gone.
@@ -74,13 +72,13 @@ struct DeletableCommitLogPrefix {
 
 /// Pauses compaction if it frees little space while the disk is nearly full.
 #[derive(Debug, Default)]
-struct CompactionLowYieldBackoff {
+struct LowYieldBackoff {
     deletable_bytes: u64,
     copied_bytes: u64,
     pause_until: Option<Duration>,
 }
 
-impl CompactionLowYieldBackoff {
+impl LowYieldBackoff {
     /// Records that `deletable` bytes can be deleted after `copied` bytes were copied. Once a whole
     /// log of `log_bytes` bytes has been processed, begins a pause if more than three quarters of it were
     /// copied.
@@ -102,8 +100,8 @@ impl CompactionLowYieldBackoff {
 }
 
 #[derive(Debug, Default)]
-struct CompactionFileDeletionState {
-    deletable: DeletableCommitLogPrefix,
+struct CompactionProgress {
+    deletable: DeletableLogPrefix,
     /// The end of the file that retention wants to delete, if it is not prepared yet.
     expiring_file_end_phy_offset: Option<u64>,
 }
@@ -111,11 +109,11 @@ struct CompactionFileDeletionState {
 /// The thread that prepares the log's oldest files for deletion.
 pub(crate) struct CompactionService {
     state: Arc<BrokerState>,
-    progress: Mutex<CompactionFileDeletionState>,
+    progress: Mutex<CompactionProgress>,
     signal: Arc<ServiceWakeupSignal>,
     /// Bytes that were copied since the broker started.
     copied_bytes: AtomicU64,
-    low_yield_backoff: Mutex<CompactionLowYieldBackoff>,
+    low_yield_backoff: Mutex<LowYieldBackoff>,
 }
 
 struct CompactionWorker(Arc<CompactionService>);
@@ -160,7 +158,7 @@ impl CompactionService {
         }
 
         let mut progress = self.progress.lock();
-        let DeletableCommitLogPrefix {
+        let DeletableLogPrefix {
             end_phy_offset,
             store_truncation_count: truncation_count,
         } = progress.deletable;
@@ -199,7 +197,7 @@ impl CompactionService {
 
     /// Prepares a prefix of the log for deletion: every key with a record in the prefix then has a
     /// newer record after it, or is deleted. The prefix reaches at least to `min_end`.
-    fn release(&self, min_end: u64) -> Result<DeletableCommitLogPrefix, CompactionError> {
+    fn release(&self, min_end: u64) -> Result<DeletableLogPrefix, CompactionError> {
         let BrokerState {
             store,
             metadata,
@@ -242,7 +240,7 @@ impl CompactionService {
 
         // The newer records must be on disk before the older ones are deleted.
         if store.wait_flushed(store.confirm_offset(), SYNC_TIMEOUT) {
-            Ok(DeletableCommitLogPrefix {
+            Ok(DeletableLogPrefix {
                 end_phy_offset,
                 store_truncation_count: truncation_count,
             })
@@ -335,7 +333,7 @@ impl CompactionService {
     fn copy(
         &self,
         queue: &Arc<ConsumeQueue>,
-        scan: &QueueRangeCompactionScan<'_>,
+        scan: &CompactionScan<'_>,
         epoch: u64,
     ) -> Result<(), CompactionError> {
         let records = scan.to_copy();
@@ -385,8 +383,8 @@ impl CompactionService {
     fn append(
         &self,
         queue: &Arc<ConsumeQueue>,
-        scan: &QueueRangeCompactionScan<'_>,
-        mut records: Vec<(CompactionKeyNewestRecord, MessageRecordView<'_>)>,
+        scan: &CompactionScan<'_>,
+        mut records: Vec<(NewestKeyRecord, MessageRecordView<'_>)>,
     ) -> Result<u64, CompactionError> {
         let store = &self.state.store;
         let mut tries = 0;
@@ -433,9 +431,9 @@ impl CompactionService {
 }
 
 /// The number of leading `records` that are copied in one batch; at least one.
-fn batch_len(records: &[CompactionKeyNewestRecord]) -> usize {
+fn batch_len(records: &[NewestKeyRecord]) -> usize {
     let mut bytes = 0;
-    let fits = |record: &&CompactionKeyNewestRecord| {
+    let fits = |record: &&NewestKeyRecord| {
         bytes += u64::from(record.size);
         bytes <= BATCH_BYTES
     };
@@ -459,9 +457,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_that_only_copies_itself_pauses() {
+    fn compaction_pauses_when_it_frees_little_space() {
         const SECOND: Duration = Duration::from_secs(1);
-        let mut gain = CompactionLowYieldBackoff::default();
+        let mut gain = LowYieldBackoff::default();
         for _ in 0..4 {
             gain.note(25, 10, 100, SECOND);
         }

@@ -23,7 +23,7 @@ pub(crate) struct LiteTopicExpiryScanner {
     /// When the last search began, on the monotonic clock.
     last_scan_at: Option<Duration>,
     /// The parent topics that the current search has not finished, each with its cursor.
-    scan_cursors_by_parent_topic: Vec<(String, usize)>,
+    scan_cursors: Vec<(String, usize)>,
     /// Removals that are appended to the log, but whose queues may still have offsets and leases.
     removals: Vec<PendingLightQueueRemoval>,
     /// The epoch of the pending acknowledgements in which `removals` were appended.
@@ -114,15 +114,15 @@ impl LiteTopicExpiryScanner {
 
         let interval = Duration::from_millis(config.lite_ttl_check_interval.unsigned_abs());
         let is_due = |last: Duration| clock.monotonic().saturating_sub(last) >= interval;
-        if self.scan_cursors_by_parent_topic.is_empty() && self.last_scan_at.is_none_or(is_due) {
+        if self.scan_cursors.is_empty() && self.last_scan_at.is_none_or(is_due) {
             self.last_scan_at = Some(clock.monotonic());
             let parents = broker.store.light_queue_parents().into_iter();
-            self.scan_cursors_by_parent_topic = parents.map(|parent| (parent, 0)).collect();
+            self.scan_cursors = parents.map(|parent| (parent, 0)).collect();
         }
 
         let mut expired = Vec::new();
         for _ in 0..PAGES_PER_STEP {
-            let Some((parent, cursor)) = self.scan_cursors_by_parent_topic.pop() else {
+            let Some((parent, cursor)) = self.scan_cursors.pop() else {
                 break;
             };
             let topic = broker.metadata.topics.get(&parent);
@@ -142,7 +142,7 @@ impl LiteTopicExpiryScanner {
                 let is_expired = !has_pending_appends && info.last_store_timestamp < cutoff_ms;
                 is_expired.then_some((queue, info.max_offset))
             }));
-            self.scan_cursors_by_parent_topic
+            self.scan_cursors
                 .extend(next_cursor.map(|next_cursor| (parent, next_cursor)));
             if expired.len() >= REMOVALS_PER_STEP {
                 break;

@@ -29,21 +29,22 @@ use protocol::message::{
 use protocol::response_code;
 use protocol::send::SendHeader;
 use smallvec::{SmallVec, smallvec};
-use store::{AppendPriorityOnFullDisk, AppendResult, PutError, PutMessage, TIMER_TOPIC, TagsCode};
+use store::{AppendPriority, AppendResult, PutError, PutMessage, TIMER_TOPIC, TagsCode};
 
 use super::quotas::{self, SendNotAppendedReason, SendThrottleMode};
 use crate::append::delivery_time::{
-    RecallHandle, TIMER_PROPERTIES, TimerDeliveryTimeLimits, out_ms, set_target,
+    DeliveryTimeLimits, RecallHandle, TIMER_PROPERTIES, delivery_slot_ms, set_target,
 };
 use crate::append::half_message;
 use crate::append::inner::{append, queue_of, system_topic};
 use crate::append::properties::{
-    LIGHT_QUEUE_PROPERTIES, MessagePropertyScanCache, ScannedMessageProperties, close_properties,
+    LIGHT_QUEUE_PROPERTIES, PropertyScanCache, ScannedProperties, close_properties,
     has_broker_properties, has_waited, inherit, inheritable, light_queues, remove_properties, scan,
     strip_broker_properties, tags_code, was_half_message,
 };
 use crate::authorization::{
-    AccessControlledRequest, AclResources, Authorized, names_of, published, wanting,
+    AccessControlledRequest, AclResources, Authorized, names_of, publish_resource,
+    required_permissions,
 };
 use crate::forward::is_serving_master;
 use crate::request_error::RequestError;
@@ -82,7 +83,7 @@ impl AccessControlledRequest for ProducerSendRequest<'_> {
     }
 
     fn resources(&self) -> AclResources<'_> {
-        smallvec![published(&self.header.topic)]
+        smallvec![publish_resource(&self.header.topic)]
     }
 }
 
@@ -99,13 +100,13 @@ pub(crate) struct AppendedMessage<'a> {
     /// The code to respond with once the message is durable: success, or SLAVE_NOT_AVAILABLE.
     pub(crate) response_code: i32,
     /// The handle with which the producer can later commit, roll back or recall the message.
-    pub(crate) handle: Option<TransactionOrRecallHandle>,
+    pub(crate) handle: Option<ProducerHandle>,
     /// How long a quota delays the response, with [`SendThrottleMode::DelayedResponse`].
     pub(crate) quota_delay: Duration,
 }
 
 /// The handle with which a producer can later commit, roll back or recall its message.
-pub(crate) enum TransactionOrRecallHandle {
+pub(crate) enum ProducerHandle {
     /// The id of the transaction.
     Transaction(Box<str>),
     /// The handle to recall a message that waits for its delivery time.
@@ -131,7 +132,7 @@ struct BatchEntry<'a> {
     body: &'a [u8],
     /// The range of this message's properties in the buffer that the whole batch shares.
     properties: Range<usize>,
-    scanned: ScannedMessageProperties,
+    scanned: ScannedProperties,
 }
 
 /// Settings and topics that are looked up once and used for all messages of a socket read.
@@ -145,7 +146,7 @@ pub(crate) struct MessageAppender<'a> {
 /// Buffers that are reused for the next message, to avoid allocations.
 pub(crate) struct PutMessageBuffers {
     properties: Vec<u8>,
-    scan_cache: MessagePropertyScanCache,
+    scan_cache: PropertyScanCache,
     rng_state: u32,
 }
 
@@ -153,7 +154,7 @@ impl Default for PutMessageBuffers {
     fn default() -> Self {
         Self {
             properties: Vec::new(),
-            scan_cache: MessagePropertyScanCache::default(),
+            scan_cache: PropertyScanCache::default(),
             rng_state: 0x9E37_79B9,
         }
     }
@@ -411,7 +412,7 @@ impl<'a> MessageAppender<'a> {
     fn choose_handling(
         &self,
         header: &SendHeader<'_>,
-        scanned: &ScannedMessageProperties,
+        scanned: &ScannedProperties,
         properties: &[u8],
         is_dead_letter: bool,
     ) -> Result<MessageHandling, RequestError> {
@@ -450,7 +451,7 @@ impl<'a> MessageAppender<'a> {
     fn rewrite_properties(
         &self,
         properties: &mut Vec<u8>,
-        scanned: &ScannedMessageProperties,
+        scanned: &ScannedProperties,
         handling: MessageHandling,
         topic: &Topic,
         queue_id: i32,
@@ -498,7 +499,7 @@ impl<'a> MessageAppender<'a> {
         topic: &Topic,
         handling: MessageHandling,
         unique_key: &str,
-    ) -> Option<TransactionOrRecallHandle> {
+    ) -> Option<ProducerHandle> {
         if let Some(slot) = handling.timer_slot
             && !topic.name().starts_with(RETRY_GROUP_TOPIC_PREFIX)
         {
@@ -509,12 +510,12 @@ impl<'a> MessageAppender<'a> {
                 delivery_timestamp_ms: slot + 1,
                 unique_key: unique_key.to_owned(),
             };
-            return Some(TransactionOrRecallHandle::Recall(recall.encode().into()));
+            return Some(ProducerHandle::Recall(recall.encode().into()));
         }
 
         handling
             .is_half_message
-            .then(|| TransactionOrRecallHandle::Transaction(unique_key.into()))
+            .then(|| ProducerHandle::Transaction(unique_key.into()))
     }
 
     /// Decides which light queues a message enters, and returns a new scan of its properties.
@@ -527,7 +528,7 @@ impl<'a> MessageAppender<'a> {
         request: &Authorized<ProducerSendRequest<'_>>,
         topic: &Topic,
         properties: &mut Vec<u8>,
-    ) -> Result<ScannedMessageProperties, RequestError> {
+    ) -> Result<ScannedProperties, RequestError> {
         let is_lite_queue = |name: &str| name.starts_with(lite::QUEUE_PREFIX);
         if topic.is_lite_parent || light_queues(plain_text(properties)?).any(is_lite_queue) {
             remove_property(properties, lite::QUEUES_PROPERTY);
@@ -569,10 +570,10 @@ impl<'a> MessageAppender<'a> {
         }
 
         let properties = String::from_utf8_lossy(properties);
-        let resources: AclResources<'_> = light_queues(&properties).map(published).collect();
+        let resources: AclResources<'_> = light_queues(&properties).map(publish_resource).collect();
         request.principal().check(
             request.request_code,
-            || wanting(&resources),
+            || required_permissions(&resources),
             || names_of(&resources),
         )
     }
@@ -580,8 +581,8 @@ impl<'a> MessageAppender<'a> {
     /// The timer slot of a message with a delivery time; `None` if it is already due.
     #[cold]
     fn timer_slot(&self, properties: &[u8]) -> Result<Option<i64>, RequestError> {
-        let limits = TimerDeliveryTimeLimits::new(self.broker, self.config);
-        let slot = out_ms(properties, self.broker.node.clock.now_ms(), &limits);
+        let limits = DeliveryTimeLimits::new(self.broker, self.config);
+        let slot = delivery_slot_ms(properties, self.broker.node.clock.now_ms(), &limits);
         if slot != Ok(None) && !self.broker.timers.settings().enabled {
             return Err(RequestError::system_error(
                 "accurate timer message is not enabled, timerWheelEnable is false",
@@ -721,7 +722,7 @@ impl<'a> MessageAppender<'a> {
         topic: &Topic,
         properties: &[u8],
         body: &[u8],
-    ) -> Result<ScannedMessageProperties, RequestError> {
+    ) -> Result<ScannedProperties, RequestError> {
         let scanned = scan(plain_text(properties)?.as_bytes());
         if scanned.has_invalid_delay {
             return Err(invalid_delay());
@@ -750,7 +751,7 @@ impl<'a> MessageAppender<'a> {
     fn rewrite_batch_properties(
         &self,
         original: &[u8],
-        scanned: &ScannedMessageProperties,
+        scanned: &ScannedProperties,
     ) -> Result<Vec<u8>, RequestError> {
         let mut properties = original.to_vec();
         strip_broker_properties(&mut properties)?;
@@ -770,12 +771,8 @@ impl<'a> MessageAppender<'a> {
     }
 
     fn append(&self, messages: &[PutMessage<'_>]) -> Result<AppendResult, RequestError> {
-        append(
-            &self.broker.store,
-            AppendPriorityOnFullDisk::Producer,
-            messages,
-        )
-        .map_err(|e| self.map_put_error(&e))
+        append(&self.broker.store, AppendPriority::Producer, messages)
+            .map_err(|e| self.map_put_error(&e))
     }
 
     /// Adds appended messages to the statistics of this topic.
@@ -793,7 +790,7 @@ impl<'a> MessageAppender<'a> {
         queue_id: i32,
         skips_store_wait: bool,
         appended: AppendResult,
-        handle: Option<TransactionOrRecallHandle>,
+        handle: Option<ProducerHandle>,
     ) -> AppendedMessage<'a> {
         let broker = self.broker;
         let end = appended.end_phy_offset;
@@ -944,7 +941,7 @@ impl<'a> MessageAppender<'a> {
     fn is_half_message(
         &self,
         header: &SendHeader<'_>,
-        scanned: &ScannedMessageProperties,
+        scanned: &ScannedProperties,
         properties: &[u8],
     ) -> Result<bool, RequestError> {
         let is_prepared = header.sys_flag & TRANSACTION_BITS == sys_flag::TRANSACTION_PREPARED;

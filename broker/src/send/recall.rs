@@ -12,9 +12,9 @@ use protocol::{RemotingCommand, request_code, response_code};
 use smallvec::smallvec;
 use store::TIMER_DEL_UNIQKEY;
 
-use crate::append::delivery_time::{RecallHandle, TimerDeliveryTimeLimits};
+use crate::append::delivery_time::{DeliveryTimeLimits, RecallHandle};
 use crate::append::inner::{BrokerProducedMessage, put_message};
-use crate::authorization::{AccessControlledRequest, AclResources, Authorized, published};
+use crate::authorization::{AccessControlledRequest, AclResources, Authorized, publish_resource};
 use crate::blocking::run_blocking;
 use crate::forward::{forward, master_of};
 use crate::request_error::RequestError;
@@ -37,7 +37,7 @@ impl AccessControlledRequest for RecallRequest {
     }
 
     fn resources(&self) -> AclResources<'_> {
-        smallvec![published(&self.topic)]
+        smallvec![publish_resource(&self.topic)]
     }
 }
 
@@ -174,7 +174,7 @@ fn validate_handle(
         return Err(illegal("broker service not available"));
     }
 
-    let limits = TimerDeliveryTimeLimits::new(broker, config);
+    let limits = DeliveryTimeLimits::new(broker, config);
     let remaining_ms = handle.delivery_timestamp_ms - now_ms;
     if !(1..limits.max_delay_ms).contains(&remaining_ms) {
         return Err(illegal("timestamp invalid"));

@@ -335,7 +335,7 @@ impl History {
 }
 
 #[test]
-fn a_pop_whose_consumer_has_gone_passes_its_wake_up_on() {
+fn a_disconnected_pop_passes_its_wakeup_to_the_next_waiter() {
     use broker_core::filter::SubscriptionFilter;
     use broker_core::longpolling::SuspendedPopCriteria;
     use futures::FutureExt as _;

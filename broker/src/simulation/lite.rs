@@ -2,7 +2,7 @@
 //! of each of these groups, and a subscription is a setting.
 
 use broker_core::BrokerState;
-use broker_core::pop::PopTopicKindAndQueueId;
+use broker_core::pop::PopQueueId;
 use protocol::header::{
     ChangeInvisibleTimeRequestHeader, ChangeInvisibleTimeResponseHeader,
     PopLiteMessageRequestHeader, PopMessageResponseHeader,
@@ -199,11 +199,7 @@ impl History {
         LITE_QUEUES.into_iter().find(|queue| {
             let mut next = broker.metadata.offsets.query(group, queue, 0).unwrap_or(0);
             if let Some(topic_leases) = broker.pop_leases.find(group, queue)
-                && let Some(leases) = topic_leases
-                    .lock()
-                    .unwrap()
-                    .queues
-                    .get(&PopTopicKindAndQueueId::LITE)
+                && let Some(leases) = topic_leases.lock().unwrap().queues.get(&PopQueueId::LITE)
             {
                 next = match leases.batches() {
                     0 => next.max(leases.next_pop_offset()),

@@ -92,7 +92,7 @@ fn every_history_keeps_the_promises_of_its_mode() {
 /// Regression seeds outside the range that CI runs. Adding an operation changes their histories, so
 /// replace the seeds when you do.
 #[test]
-fn histories_that_have_found_faults_pass() {
+fn regression_seeds_of_the_simulation_pass() {
     for (seed, fault) in [
         (
             2_779,

@@ -89,7 +89,7 @@ fn consumers_skip_nothing_after_failed_reads() {
 }
 
 #[test]
-fn no_master_writes_behind_state_records_that_it_cannot_read() {
+fn a_master_rejects_writes_while_its_state_records_are_unreadable() {
     for is_repaired in [false, true] {
         let mut history = History::new(SEED);
         history.install();

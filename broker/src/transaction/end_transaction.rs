@@ -6,9 +6,9 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use protocol::{request_code, response_code};
 
-use crate::append::group_commit::ResponseDurabilityRequirement;
+use crate::append::group_commit::DurabilityRequirement;
 use crate::append::half_message::{HalfMessage, TransactionDecision};
-use crate::authorization::{AccessControlledRequest, AclResources, Authorized, published};
+use crate::authorization::{AccessControlledRequest, AclResources, Authorized, publish_resource};
 use crate::request_error::RequestError;
 use crate::send::put::MessageAppender;
 
@@ -35,7 +35,7 @@ impl AccessControlledRequest for EndTransactionRequest {
     /// The half message's own topic is checked when it has been read.
     fn resources(&self) -> AclResources<'_> {
         let named = self.topic.as_deref().filter(|topic| !topic.is_empty());
-        named.map(published).into_iter().collect()
+        named.map(publish_resource).into_iter().collect()
     }
 }
 
@@ -44,7 +44,7 @@ impl AccessControlledRequest for EndTransactionRequest {
 pub(crate) fn end_in_memory(
     appender: &MessageAppender<'_>,
     request: &Authorized<EndTransactionRequest>,
-) -> Result<Option<ResponseDurabilityRequirement>, RequestError> {
+) -> Result<Option<DurabilityRequirement>, RequestError> {
     let broker = appender.broker;
     if !broker.node.is_master() {
         let remark = broker.not_master().to_string();
@@ -57,7 +57,7 @@ pub(crate) fn end_in_memory(
     let position = u64::try_from(request.phy_offset).map_err(|_| not_found())?;
     if request.decision == TransactionDecision::Unknown {
         // The request is only acknowledged, as in upstream. The producer will be asked later.
-        return Ok(Some(ResponseDurabilityRequirement::nothing(broker)));
+        return Ok(Some(DurabilityRequirement::nothing(broker)));
     }
 
     let is_loaded = broker.half_messages.is_loaded();
@@ -73,7 +73,7 @@ pub(crate) fn end_in_memory(
 pub(crate) fn end_from_disk(
     broker: &Arc<BrokerState>,
     request: &Authorized<EndTransactionRequest>,
-) -> Result<ResponseDurabilityRequirement, RequestError> {
+) -> Result<DurabilityRequirement, RequestError> {
     broker.half_messages.wait_loaded(HALF_TABLE_LOAD_TIMEOUT);
     let position = u64::try_from(request.phy_offset).map_err(|_| not_found())?;
     let half_message = broker.store.record_at(position)?.ok_or_else(not_found)?;
@@ -95,11 +95,11 @@ fn end(
     request: &Authorized<EndTransactionRequest>,
     half_message: &[u8],
     may_block: bool,
-) -> Result<Option<ResponseDurabilityRequirement>, RequestError> {
+) -> Result<Option<DurabilityRequirement>, RequestError> {
     let ack_epoch = appender.broker.pending_send_acks.epoch();
     let half = HalfMessage::parse(half_message).ok_or_else(not_found)?;
     let principal = request.principal();
-    principal.check_stored(request.code(), published(half.real_topic))?;
+    principal.check_stored(request.code(), publish_resource(half.real_topic))?;
 
     half.matches(
         &request.producer_group,
@@ -109,7 +109,7 @@ fn end(
     .map_err(|error| RequestError::system_error(error.to_string()))?;
 
     let ended = appender.end_transaction(&half, request.decision, may_block)?;
-    Ok(ended.map(|ended| ResponseDurabilityRequirement {
+    Ok(ended.map(|ended| DurabilityRequirement {
         ack_level: ended.level,
         end_phy_offset: ended.end_phy_offset,
         pending_ack_table_epoch: ack_epoch,

@@ -29,7 +29,7 @@ use crate::request_error::RequestError;
 use crate::send::put::{MAX_PROPERTIES_BYTES, MessageAppender};
 
 /// A commit or rollback that was appended but is not written yet.
-pub(crate) struct PendingEndTransactionWrite {
+pub(crate) struct PendingDecision {
     pub(crate) end_phy_offset: u64,
     /// The durability that the response waits for.
     pub(crate) level: SendAckLevel,
@@ -45,7 +45,7 @@ impl MessageAppender<'_> {
         half: &HalfMessage<'_>,
         decision: TransactionDecision,
         may_block: bool,
-    ) -> Result<Option<PendingEndTransactionWrite>, RequestError> {
+    ) -> Result<Option<PendingDecision>, RequestError> {
         let table = &self.broker.half_messages;
         let half_queue_end = || self.broker.store.max_offset(TRANS_HALF_TOPIC, 0);
         let outcome = match table.finish(half.offset, half_queue_end()) {
@@ -101,12 +101,12 @@ impl MessageAppender<'_> {
         &self,
         half: &HalfMessage<'_>,
         decision: TransactionDecision,
-    ) -> Result<PendingEndTransactionWrite, RequestError> {
+    ) -> Result<PendingDecision, RequestError> {
         let broker = self.broker;
         let record = &half.record;
         let op_topic =
             system_topic(broker, TRANS_OP_HALF_TOPIC).map_err(|e| self.map_put_error(&e))?;
-        let ops = OpMessagesForOneHalfMessage::new(half, HalfMessageState::Finished, 0);
+        let ops = OpMessages::new(half, HalfMessageState::Finished, 0);
         let properties = String::from_utf8_lossy(record.properties);
         let scanned = scan(properties.as_bytes());
         let mut messages: SmallVec<[BrokerProducedMessage<'_>; 4]> = SmallVec::new();
@@ -147,7 +147,7 @@ impl MessageAppender<'_> {
     /// Chooses how durable a decision must be before the response: as durable as a normal message.
     /// The response also waits for a missing slave, because for END_TRANSACTION,
     /// SLAVE_NOT_AVAILABLE means that the broker is not the master.
-    fn ended(&self, skips_store_wait: bool, end_phy_offset: u64) -> PendingEndTransactionWrite {
+    fn ended(&self, skips_store_wait: bool, end_phy_offset: u64) -> PendingDecision {
         let is_referenced = true;
         let level = match self.broker.send_ack_level(
             self.config,
@@ -159,7 +159,7 @@ impl MessageAppender<'_> {
             (SendAckLevel::Flushed, _) => SendAckLevel::FlushedReplicated,
             _ => SendAckLevel::Replicated,
         };
-        PendingEndTransactionWrite {
+        PendingDecision {
             end_phy_offset,
             level,
         }
@@ -177,7 +177,7 @@ pub(super) fn is_of_deleted_topic(broker: &BrokerState, half: &HalfMessage<'_>) 
 /// Appends the op messages that finish a half message, without a message for its topic.
 pub(super) fn discard(broker: &BrokerState, half: &HalfMessage<'_>) -> Result<(), PutError> {
     let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
-    let ops = OpMessagesForOneHalfMessage::new(half, HalfMessageState::Finished, 0);
+    let ops = OpMessages::new(half, HalfMessageState::Finished, 0);
     let mut messages = Vec::new();
     ops.push(&mut messages, broker, &op_topic);
     append_inner(broker, &messages).map(drop)
@@ -230,14 +230,12 @@ pub(super) fn move_half_messages(
         })
         .collect();
 
-    let ops: Vec<OpMessagesForOneHalfMessage> = moves
+    let ops: Vec<OpMessages> = moves
         .iter()
         .map(|(half, reason)| match reason {
-            HalfMessageMoveReason::Check(times) => {
-                OpMessagesForOneHalfMessage::of_moved(half, *times)
-            }
+            HalfMessageMoveReason::Check(times) => OpMessages::of_moved(half, *times),
             HalfMessageMoveReason::Forward | HalfMessageMoveReason::GiveUp => {
-                OpMessagesForOneHalfMessage::of_moved(half, 0)
+                OpMessages::of_moved(half, 0)
             }
         })
         .collect();
@@ -316,7 +314,7 @@ pub(crate) fn resume(
         let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
         let properties = lossy(half.resumed_properties());
         let mut messages = vec![copy_of(&record, &half_topic, &properties)];
-        let ops = OpMessagesForOneHalfMessage::new(&half, HalfMessageState::Finished, 0);
+        let ops = OpMessages::new(&half, HalfMessageState::Finished, 0);
         if undo.is_some() {
             ops.push(&mut messages, broker, &op_topic);
         }
@@ -338,12 +336,12 @@ fn resume_failed(reason: &str) -> RequestError {
 
 /// The op messages for one half message. Each offset gets its own op message, because 4.9 reads
 /// only one offset per op message.
-struct OpMessagesForOneHalfMessage {
+struct OpMessages {
     bodies: SmallVec<[String; 2]>,
     properties: Cow<'static, str>,
 }
 
-impl OpMessagesForOneHalfMessage {
+impl OpMessages {
     fn new(half: &HalfMessage<'_>, half_state: HalfMessageState, check_times: i32) -> Self {
         let mut bodies = SmallVec::new();
         bodies.push(half.offset.queue_offset.to_string());

@@ -4,7 +4,7 @@
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::{TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC};
-use broker_core::transaction::{HalfMessageAndOriginalOffsets, HalfMessageState};
+use broker_core::transaction::{HalfMessageOffsets, HalfMessageState};
 use protocol::message::MessageRecordView;
 use protocol::response_code;
 use store::{MessageStore, ReadError};
@@ -79,7 +79,7 @@ pub(super) fn first_op_after(store: &MessageStore, half_offset: i64) -> i64 {
 /// An op message cannot be read, or this broker is no longer the master.
 pub(super) fn logged_state(
     broker: &BrokerState,
-    half: HalfMessageAndOriginalOffsets,
+    half: HalfMessageOffsets,
 ) -> Result<HalfMessageState, RequestError> {
     let store = &broker.store;
     let unreadable = || {

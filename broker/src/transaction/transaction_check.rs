@@ -22,8 +22,8 @@ use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::metadata::topic::{TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC};
 use broker_core::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal};
 use broker_core::transaction::{
-    FinishHalfMessageOutcome, HalfAndOpConsumerOffsets, HalfMessageAndOriginalOffsets,
-    HalfMessageTableLoader, TransactionQueueMaxOffsets,
+    FinishHalfMessageOutcome, HalfMessageOffsets, HalfMessageTableLoader,
+    TransactionConsumerOffsets, TransactionQueueEnds,
 };
 use bytes::Bytes;
 use protocol::header::CheckTransactionStateRequestHeader;
@@ -37,7 +37,7 @@ use super::op_queue::{first_op_after, positions};
 use crate::append::half_message::{
     HalfMessage, TransactionCheckAction, TransactionCheckParams, op_states,
 };
-use crate::authorization::{Authorizer, Principal, published};
+use crate::authorization::{Authorizer, Principal, publish_resource};
 
 /// The consumer group that commits the offsets of the half queue and the op queue.
 pub(crate) const GROUP: &str = "CID_RMQ_SYS_TRANS";
@@ -230,7 +230,7 @@ impl TransactionCheckService {
                 .min(max)
                 .max(min)
         };
-        let start_offsets = HalfAndOpConsumerOffsets {
+        let start_offsets = TransactionConsumerOffsets {
             half: committed(TRANS_HALF_TOPIC),
             op: committed(TRANS_OP_HALF_TOPIC),
         };
@@ -381,7 +381,7 @@ impl TransactionCheckService {
     fn open_half_message(&self, offset: i64, end: i64) -> Option<Bytes> {
         let bytes = self.half_message_at(offset).ok()?;
         if bytes.is_none() {
-            let offsets = HalfMessageAndOriginalOffsets {
+            let offsets = HalfMessageOffsets {
                 queue_offset: offset,
                 original_queue_offset: offset,
             };
@@ -409,13 +409,13 @@ impl TransactionCheckService {
     /// Commits new offsets of half queue and op queue, if there are any.
     fn advance(&self) {
         let store = &self.state.store;
-        let ends = TransactionQueueMaxOffsets {
+        let ends = TransactionQueueEnds {
             op_queue: store.max_offset(TRANS_OP_HALF_TOPIC, 0),
             half_queue: store.max_offset(TRANS_HALF_TOPIC, 0),
             commit_log: store.appended_offset(),
         };
         let durable_offset = store.flushed_offset().min(store.confirm_offset());
-        if let Some(HalfAndOpConsumerOffsets { half, op }) =
+        if let Some(TransactionConsumerOffsets { half, op }) =
             self.state.half_messages.advance(ends, durable_offset)
         {
             let offsets = &self.state.metadata.offsets;
@@ -750,7 +750,10 @@ impl TransactionCheckService {
             .producers
             .connections_from(half.producer_group, turn, |member| {
                 let producer = Principal::of_client(authorizer.as_ref(), member);
-                producer.may(request_code::END_TRANSACTION, published(half.real_topic))
+                producer.may(
+                    request_code::END_TRANSACTION,
+                    publish_resource(half.real_topic),
+                )
             });
 
         let mut availability = ProducerAvailability::Absent;

@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_forward_are_noticed_and_taken_back_but_nothing_beyond_them() {
+    fn backward_steps_are_reported_only_up_to_earlier_forward_steps() {
         const HOUR: i64 = 3_600_000;
         const PASSED: u64 = 3_600_000;
         let mut steps = ClockStepDetector::default();

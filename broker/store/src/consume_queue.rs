@@ -23,11 +23,9 @@ use runtime::sync::{Mutex, RwLock};
 
 use crate::commit_log::lmq::is_light_queue;
 use crate::commit_log::record;
-use crate::commit_log::record::{CommitLogRecordKindAndSize, StoredRecord};
+use crate::commit_log::record::{PeekResult, StoredRecord};
 use crate::commit_log::segment::{CommitLogSegments, file_name, numbered_files};
-use crate::consume_queue::queue_table::{
-    CheckpointedQueueOffsetRange, CheckpointedQueueOffsetRanges,
-};
+use crate::consume_queue::queue_table::{CheckpointedRange, CheckpointedRanges};
 use crate::error::StoreError;
 use crate::fs::disk::{Disk, read_full_at, write_all_at, zero_from};
 
@@ -37,7 +35,7 @@ mod load;
 mod queue;
 mod unit;
 
-use files::{ConsumeQueuePendingFlushWork, OpenFileCache};
+use files::{OpenFileCache, QueueFlushState};
 use light::LightQueueIndex;
 pub use queue::ConsumeQueue;
 use queue::ConsumeQueueInner;
@@ -99,11 +97,11 @@ pub(crate) struct ConsumeQueueStore {
     truncate_units_from_phy_offset: AtomicU64,
     /// The range of offsets that each queue must at least have, for the queues that are not loaded
     /// yet.
-    checkpointed_ranges: Mutex<CheckpointedQueueOffsetRanges>,
+    checkpointed_ranges: Mutex<CheckpointedRanges>,
     delay_levels_ms: Vec<i64>,
     pub(crate) on_load: OnceLock<ConsumeQueueLoadListener>,
     /// The state of writing and syncing. Locked while files are written, truncated or deleted.
-    flush_state: Mutex<ConsumeQueuePendingFlushWork>,
+    flush_state: Mutex<QueueFlushState>,
 }
 
 impl ConsumeQueueStore {
@@ -179,10 +177,10 @@ impl ConsumeQueueStore {
             dirty_queues: Mutex::new(Vec::new()),
             unwritten_units: AtomicUsize::new(0),
             truncate_units_from_phy_offset: AtomicU64::new(u64::MAX),
-            checkpointed_ranges: Mutex::new(CheckpointedQueueOffsetRanges::new()),
+            checkpointed_ranges: Mutex::new(CheckpointedRanges::new()),
             delay_levels_ms,
             on_load: OnceLock::new(),
-            flush_state: Mutex::new(ConsumeQueuePendingFlushWork::default()),
+            flush_state: Mutex::new(QueueFlushState::default()),
         })
     }
 
@@ -674,7 +672,7 @@ impl ConsumeQueueStore {
     /// Drops the cached units and open files of a queue whose files are about to be removed.
     fn discard_units(
         &self,
-        work: &mut ConsumeQueuePendingFlushWork,
+        work: &mut QueueFlushState,
         queue: &ConsumeQueue,
         inner: &mut ConsumeQueueInner,
         end: i64,

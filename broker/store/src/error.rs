@@ -109,11 +109,11 @@ const READ_ERRORS_PER_LOG_LINE: u64 = 1_024;
 /// Logs the failed reads of one store. Callers retry them, so it logs only the 1st, 2nd, 4th and so
 /// on, and then one in [`READ_ERRORS_PER_LOG_LINE`].
 #[derive(Default)]
-pub(crate) struct ThrottledReadErrorLogger {
+pub(crate) struct ReadErrorLogger {
     failures: AtomicU64,
 }
 
-impl ThrottledReadErrorLogger {
+impl ReadErrorLogger {
     #[cold]
     pub(crate) fn of_log(&self, position: u64, error: io::Error) -> ReadError {
         if let Some(failures) = self.sample() {

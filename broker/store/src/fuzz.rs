@@ -16,12 +16,12 @@ pub use self::raft_logs::{java_dledger, raft_log};
 pub use self::timers::{apache_timers, timers};
 use crate::clock::SystemClock;
 use crate::commit_log::record;
-use crate::commit_log::record::{CommitLogRecordKindAndSize, StoredRecord};
+use crate::commit_log::record::{PeekResult, StoredRecord};
 use crate::commit_log::segment::{CommitLogSegments, file_name};
 use crate::consume_queue::light::LightQueueIndex;
 use crate::consume_queue::{ConsumeQueueStore, CqUnit, UNIT, queue_table};
 use crate::fs::disk::RealDisk;
-use crate::index::{IndexService, LastShutdownForIndexRecovery, PendingIndexEntry};
+use crate::index::{IndexService, IndexShutdownKind, PendingIndexEntry};
 use crate::recovery::checkpoint::StoreCheckpointFiles;
 
 const SEGMENT: u64 = 4096;
@@ -45,7 +45,7 @@ pub fn record(bytes: &[u8]) {
     assert!(record.size <= bytes.len());
     assert_eq!(
         record::peek(bytes),
-        CommitLogRecordKindAndSize::Record { size: record.size }
+        PeekResult::Record { size: record.size }
     );
 
     let record_bytes = &bytes[..record.size];
@@ -206,9 +206,9 @@ pub fn index(bytes: &[u8]) {
     written.unwrap_or_else(|e| panic!("{e}"));
 
     let shutdown = match shape % 3 {
-        0 => LastShutdownForIndexRecovery::Clean,
-        1 => LastShutdownForIndexRecovery::Killed,
-        _ => LastShutdownForIndexRecovery::PowerLost(u64::from(shape)),
+        0 => IndexShutdownKind::Clean,
+        1 => IndexShutdownKind::Killed,
+        _ => IndexShutdownKind::PowerLost(u64::from(shape)),
     };
     let open = |shutdown| {
         let disk = Arc::new(RealDisk);
@@ -247,7 +247,7 @@ pub fn index(bytes: &[u8]) {
 
     let _ = (service.write(), service.sync());
     drop(service);
-    if let Ok(reopened) = open(LastShutdownForIndexRecovery::Clean) {
+    if let Ok(reopened) = open(IndexShutdownKind::Clean) {
         let positions = reopened
             .query(3, 64, 5_000, 5_999, u64::MAX)
             .unwrap_or_default();

@@ -558,7 +558,7 @@ pub(crate) struct PendingIndexEntry {
 
 /// How the last run of the store ended, which decides how the index is repaired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LastShutdownForIndexRecovery {
+pub(crate) enum IndexShutdownKind {
     Clean,
     /// The process died, but everything it wrote is in the files.
     Killed,
@@ -567,14 +567,14 @@ pub(crate) enum LastShutdownForIndexRecovery {
     PowerLost(u64),
 }
 
-impl LastShutdownForIndexRecovery {
+impl IndexShutdownKind {
     /// Returns `None` if the newest file needs no repair, or else the argument for
     /// [`IndexFile::repair`].
     fn repair(self) -> Option<Option<u64>> {
         match self {
-            LastShutdownForIndexRecovery::Clean => None,
-            LastShutdownForIndexRecovery::Killed => Some(None),
-            LastShutdownForIndexRecovery::PowerLost(synced) => Some(Some(synced)),
+            IndexShutdownKind::Clean => None,
+            IndexShutdownKind::Killed => Some(None),
+            IndexShutdownKind::PowerLost(synced) => Some(Some(synced)),
         }
     }
 }
@@ -632,7 +632,7 @@ impl IndexService {
         max_index: u32,
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
-        last_shutdown: LastShutdownForIndexRecovery,
+        last_shutdown: IndexShutdownKind,
     ) -> Result<Self, StoreError> {
         let layout = IndexFileCapacity {
             hash_slots: slots.max(1),
@@ -1042,7 +1042,7 @@ mod tests {
     use crate::commit_log::record::{index_hash, java_hash};
     use crate::fs::disk::RealDisk;
 
-    fn open(dir: &Path, stop: LastShutdownForIndexRecovery) -> IndexService {
+    fn open(dir: &Path, stop: IndexShutdownKind) -> IndexService {
         IndexService::open(
             dir.to_owned(),
             10,
@@ -1081,7 +1081,7 @@ mod tests {
     #[test]
     fn keys_are_found_at_once_across_files_and_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let index = open(dir.path(), LastShutdownForIndexRecovery::Clean);
+        let index = open(dir.path(), IndexShutdownKind::Clean);
         for i in 0..120u64 {
             put(&index, &format!("k{}", i % 60), i * 100, 1_000 * i as i64);
         }
@@ -1100,7 +1100,7 @@ mod tests {
         index.write().unwrap();
         assert_eq!(
             find(
-                &open(dir.path(), LastShutdownForIndexRecovery::Clean),
+                &open(dir.path(), IndexShutdownKind::Clean),
                 "k59",
                 0,
                 i64::MAX
@@ -1115,11 +1115,11 @@ mod tests {
     #[test]
     fn after_a_kill_the_newest_header_covers_all_full_files() {
         let dir = tempfile::tempdir().unwrap();
-        let index = open(dir.path(), LastShutdownForIndexRecovery::Clean);
+        let index = open(dir.path(), IndexShutdownKind::Clean);
         for i in 1..=120 {
             put(&index, "k", i * 100, i as i64);
             index.catch_up().unwrap();
-            let reopened = open(dir.path(), LastShutdownForIndexRecovery::Killed);
+            let reopened = open(dir.path(), IndexShutdownKind::Killed);
             if let [.., full, newest] = reopened.headers()[..] {
                 assert_eq!(newest.end_phy_offset, full.end_phy_offset, "entry {i}");
                 assert_eq!(reopened.last_phy(), Some(full.end_phy_offset as u64));
@@ -1129,7 +1129,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_that_meets_a_full_disk_is_added_once() {
+    fn an_entry_retried_after_a_full_disk_is_added_once() {
         struct FillingDisk(AtomicBool);
         impl Disk for FillingDisk {
             fn write_at(&self, file: &File, data: &[IoSlice<'_>], at: u64) -> io::Result<usize> {
@@ -1151,7 +1151,7 @@ mod tests {
                 hash_slots: 10,
                 max_entries: 100_000,
             },
-            ..open(dir.path(), LastShutdownForIndexRecovery::Clean)
+            ..open(dir.path(), IndexShutdownKind::Clean)
         };
 
         let count = ENTRY_BUFFER / ENTRY + 10;
@@ -1166,9 +1166,9 @@ mod tests {
     }
 
     #[test]
-    fn slots_beyond_the_header_s_count_are_put_right() {
+    fn slots_past_the_header_count_are_repaired() {
         let dir = tempfile::tempdir().unwrap();
-        let index = open(dir.path(), LastShutdownForIndexRecovery::Clean);
+        let index = open(dir.path(), IndexShutdownKind::Clean);
         for i in 0..20u64 {
             put(&index, &format!("k{i}"), i, 0);
         }
@@ -1189,7 +1189,7 @@ mod tests {
         .unwrap();
         drop(files);
 
-        let index = open(dir.path(), LastShutdownForIndexRecovery::Killed);
+        let index = open(dir.path(), IndexShutdownKind::Killed);
         for i in 0..20u64 {
             assert_eq!(find(&index, &format!("k{i}"), 0, i64::MAX), [i]);
         }

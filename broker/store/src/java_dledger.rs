@@ -371,7 +371,7 @@ impl JavaDLedgerStore {
     ) -> Result<(), StoreError> {
         let total = self.end() - self.start();
         let mut sources = self.log_files_with_start_offset.iter();
-        let mut output = None::<MetadataPreservingFileWriter<'_>>;
+        let mut output = None::<FileCopyWriter<'_>>;
         let mut converted_end = self.start();
 
         self.read_entries(0, |frame, body| {
@@ -399,7 +399,7 @@ impl JavaDLedgerStore {
                 let path = dir.join(file_name(frame.phy_offset));
                 let source = sources.next().map(|(_, source)| source);
                 output = source
-                    .map(|source| MetadataPreservingFileWriter::create(source, path, disk))
+                    .map(|source| FileCopyWriter::create(source, path, disk))
                     .transpose()?;
             }
 
@@ -416,7 +416,7 @@ impl JavaDLedgerStore {
             )));
         }
 
-        output.map_or(Ok(()), MetadataPreservingFileWriter::finish)?;
+        output.map_or(Ok(()), FileCopyWriter::finish)?;
         progress(total, total);
         create_synced(dir, RESTORED)
     }
@@ -498,7 +498,7 @@ fn parse_header(bytes: &[u8], position: u64) -> Option<RaftFrameHeader> {
 
 /// Writes a new file that gets the length, permissions and modification time of a source file.
 /// Retention depends on that time.
-struct MetadataPreservingFileWriter<'a> {
+struct FileCopyWriter<'a> {
     file: File,
     path: PathBuf,
     source_metadata: fs::Metadata,
@@ -508,7 +508,7 @@ struct MetadataPreservingFileWriter<'a> {
     written_bytes: u64,
 }
 
-impl<'a> MetadataPreservingFileWriter<'a> {
+impl<'a> FileCopyWriter<'a> {
     fn create(source: &Path, path: PathBuf, disk: &'a dyn Disk) -> Result<Self, StoreError> {
         let source_metadata = metadata(source)?;
         let file = File::create_new(&path)
@@ -590,7 +590,7 @@ fn copy_file(from: &Path, to: PathBuf, disk: &dyn Disk) -> Result<(), StoreError
     static ZEROS: [u8; COPY_BUFFER] = [0; COPY_BUFFER];
     let read_error = |e| StoreError::io("read", from, e);
     let source = File::open(from).map_err(read_error)?;
-    let mut copy = MetadataPreservingFileWriter::create(from, to, disk)?;
+    let mut copy = FileCopyWriter::create(from, to, disk)?;
 
     let mut part = vec![0; COPY_BUFFER];
     let offsets = (0..copy.source_metadata.len()).step_by(COPY_BUFFER);

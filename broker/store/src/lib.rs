@@ -68,20 +68,19 @@ pub use log_files::{
     truncate_log,
 };
 pub use put::{
-    AppendPriorityOnFullDisk, AppendResult, AppendedRecord, DispatchedMessage, PutMessage, TagsCode,
+    AppendPriority, AppendResult, AppendedRecord, DispatchedMessage, PutMessage, TagsCode,
 };
 pub use recovery::checkpoint::{boot_id, is_same_boot};
 pub use store::background::StoreBackgroundTaskKind;
-pub use store::compaction::{CompactionKeyNewestRecord, QueueRangeCompactionScan};
+pub use store::compaction::{CompactionScan, NewestKeyRecord};
 pub use store::get::{
     GetMessageRequest, GetMessageResult, GetMessageStatus, MessageFilter, NonBlockingGetOutcome,
     PropertyFilter,
 };
 pub use store::light_queues::PendingLightQueueRemoval;
 pub use store::{
-    BoundaryType, CommitLogDeletionPredicate, CommitLogWatermarks, ConfirmOffsetAdvanceMode,
-    LastShutdown, MessageArrivalListener, MessageStore, QueryMessageResult, StoreStats,
-    WatermarkListener,
+    BoundaryType, CommitLogWatermarks, ConfirmMode, LastShutdown, LogDeletionGuard,
+    MessageArrivalListener, MessageStore, QueryMessageResult, StoreStats, WatermarkListener,
 };
 pub use sync::waiters::CommitLogOffsetWaiters;
 pub use timer::{

@@ -20,11 +20,11 @@ const LENGTH_BITS: u32 = 16;
 /// `""`. A name must be shorter than 64 KiB, and not empty.
 #[derive(Debug, Default)]
 pub struct LightQueueMap<V> {
-    queues_by_parent_topic: BTreeMap<Box<str>, LightQueuesOfParentTopic<V>>,
+    queues_by_parent_topic: BTreeMap<Box<str>, ParentTable<V>>,
 }
 
 #[derive(Debug, Default)]
-struct LightQueuesOfParentTopic<V> {
+struct ParentTable<V> {
     slots: Vec<LightQueueMapEntry<V>>,
     free_slots: Vec<u32>,
     /// All names, one after the other.
@@ -38,7 +38,7 @@ struct LightQueuesOfParentTopic<V> {
 
 #[derive(Debug, Default)]
 struct LightQueueMapEntry<V> {
-    /// Start and length of the name in [`LightQueuesOfParentTopic::name_arena`]; 0 in a free slot.
+    /// Start and length of the name in [`ParentTable::name_arena`]; 0 in a free slot.
     packed_name_start_and_len: u64,
     value: V,
 }
@@ -62,7 +62,7 @@ fn widen(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }
 
-impl<V: Default> LightQueuesOfParentTopic<V> {
+impl<V: Default> ParentTable<V> {
     fn hash(&self, name: &str) -> u32 {
         self.hasher.hash_one(name) as u32
     }
@@ -161,7 +161,7 @@ impl<V: Default> LightQueueMap<V> {
         let (parent, name) = split(queue);
         if !self.queues_by_parent_topic.contains_key(parent) {
             self.queues_by_parent_topic
-                .insert(parent.into(), LightQueuesOfParentTopic::default());
+                .insert(parent.into(), ParentTable::default());
         }
         match self.queues_by_parent_topic.get_mut(parent) {
             Some(table) => table.get_or_default(name),

@@ -20,7 +20,7 @@ use crate::commit_log::record::STORE_TIMESTAMP_HEAD;
 use crate::commit_log::segment::{CommitLogSegments, common_size, file_name, numbered_files};
 use crate::error::StoreError;
 use crate::fs::disk::{RealDisk, read_full_at, write_all_at};
-use crate::recovery::checkpoint::{CrashRecoveryCheckpoint, CrashRecoveryCheckpointReadResult};
+use crate::recovery::checkpoint::{CheckpointReadResult, CrashRecoveryCheckpoint};
 use crate::recovery::flush_mark::SavedCommitLogFlushState;
 
 const READ_ATTEMPTS: usize = 20;
@@ -164,7 +164,7 @@ impl ReadOnlyCommitLog {
             let flushed_offset =
                 SavedCommitLogFlushState::read(&self.root)?.map(|state| state.flushed_offset);
             match (CrashRecoveryCheckpoint::read(&self.root)?, flushed_offset) {
-                (CrashRecoveryCheckpointReadResult::Valid(saved_offsets), _) => {
+                (CheckpointReadResult::Valid(saved_offsets), _) => {
                     let synced_end =
                         flushed_offset.unwrap_or(saved_offsets.dispatch_synced_phy_offset);
                     return Ok(if self.is_dledger {
@@ -173,12 +173,11 @@ impl ReadOnlyCommitLog {
                         synced_end
                     });
                 }
-                (CrashRecoveryCheckpointReadResult::Nothing, Some(synced_end)) => {
+                (CheckpointReadResult::Nothing, Some(synced_end)) => {
                     // Without saved offsets, no entry of a dledger log is known to be committed.
                     return Ok(if self.is_dledger { 0 } else { synced_end });
                 }
-                (CrashRecoveryCheckpointReadResult::Nothing, None)
-                | (CrashRecoveryCheckpointReadResult::Outdated, _) => {
+                (CheckpointReadResult::Nothing, None) | (CheckpointReadResult::Outdated, _) => {
                     runtime::thread::sleep(READ_RETRY_DELAY);
                 }
             }
@@ -301,7 +300,7 @@ type RecordHead = [u8; record::PHY_OFFSET_AT + 8];
 
 /// The size of the record with this head, if it belongs at this position of the log.
 fn record_size(head: &RecordHead, position: u64) -> Option<usize> {
-    let record::CommitLogRecordKindAndSize::Record { size } = record::peek(head) else {
+    let record::PeekResult::Record { size } = record::peek(head) else {
         return None;
     };
     let phy_offset = record::i64_at(head, record::PHY_OFFSET_AT)?;
@@ -652,12 +651,12 @@ mod tests {
     }
 
     #[test]
-    fn a_running_store_is_read_and_its_copy_is_cut_at_a_time() {
+    fn backup_of_a_running_store_is_truncated_at_a_point_in_time() {
         copy_and_cut("commitlog");
     }
 
     #[test]
-    fn the_copy_of_a_groups_log_is_cut_at_a_time_and_begins_in_the_first_term() {
+    fn restored_dledger_log_is_truncated_at_a_point_in_time_and_has_the_first_term() {
         copy_and_cut("dledger-n0");
     }
 

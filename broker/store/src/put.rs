@@ -19,7 +19,7 @@ pub enum TagsCode {
 
 /// How much of the *reserve* an append may use: the disk space above `diskSpaceWarningLevelRatio`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AppendPriorityOnFullDisk {
+pub enum AppendPriority {
     /// New messages, which may not use the reserve.
     Producer,
     /// Records that follow from accepted messages, such as retries, dead letters, commits and

@@ -21,14 +21,14 @@ mod start;
 use std::ops::Range;
 use std::sync::Arc;
 
-use self::start::{ConsumeQueueRecoveryStartPoint, StoreRecoveryInputs};
+use self::start::{QueueRecoveryStart, StoreRecoveryInputs};
 use crate::commit_log::frame::{FRAME_HEADER, RaftFrameHeader, frame_at};
 use crate::commit_log::record::StoredRecord;
 use crate::commit_log::scan::{is_valid_scan_start, scan};
 use crate::commit_log::segment::CommitLogSegments;
 use crate::commit_log::{frame, lmq, record};
 use crate::config::StoreConfig;
-use crate::consume_queue::queue_table::CheckpointedQueueOffsetRanges;
+use crate::consume_queue::queue_table::CheckpointedRanges;
 use crate::consume_queue::{ConsumeQueueStore, CqUnit, queue_table};
 use crate::error::StoreError;
 use crate::index::{IndexService, PendingIndexEntry};
@@ -424,9 +424,9 @@ impl Recovery<'_> {
             );
         }
         let queue_start = match inputs.for_queues() {
-            ConsumeQueueRecoveryStartPoint::At(position) => position,
-            ConsumeQueueRecoveryStartPoint::NewestInQueues => self.queues.max_phy_offset()?,
-            ConsumeQueueRecoveryStartPoint::ByCheckpoint => start_by_time(self.log, checkpoint)?,
+            QueueRecoveryStart::At(position) => position,
+            QueueRecoveryStart::NewestInQueues => self.queues.max_phy_offset()?,
+            QueueRecoveryStart::ByCheckpoint => start_by_time(self.log, checkpoint)?,
         };
 
         // The table of queues is valid only together with the saved offsets.
@@ -434,7 +434,7 @@ impl Recovery<'_> {
             let path = self.config.root.join(QUEUE_TABLE);
             queue_table::read(&path).map_err(|e| StoreError::io("read", path, e))?
         } else {
-            queue_table::ConsumeQueueAndIndexManifest::default()
+            queue_table::QueueTable::default()
         };
 
         if let Some(index) = self.index
@@ -695,7 +695,7 @@ fn expect_unsynced_units(
     log: &CommitLogSegments,
     queues: &ConsumeQueueStore,
     unsynced_range: Range<u64>,
-    expected_ranges: &mut CheckpointedQueueOffsetRanges,
+    expected_ranges: &mut CheckpointedRanges,
 ) -> Result<(), StoreError> {
     let from = unsynced_range.start.max(log.min_offset());
     scan(log, from, unsynced_range.end, |_, record, _| {

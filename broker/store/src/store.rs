@@ -134,8 +134,8 @@ use crate::commit_log::frame::{
     begins_frame,
 };
 use crate::commit_log::record;
-use crate::commit_log::record::{CommitLogRecordKindAndSize, END_FILE_MIN_BLANK, StoredRecord};
-use crate::commit_log::ring::{CHUNK, CommitLogTailCache, CommitLogTailCacheWriter};
+use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekResult, StoredRecord};
+use crate::commit_log::ring::{CHUNK, CommitLogTailCache, TailCacheWriter};
 use crate::commit_log::segment::CommitLogSegments;
 use crate::config::{FlushDiskType, StoreConfig};
 use crate::consume_queue::lmq_dispatch::RecordLmqDispatchPlan;
@@ -143,12 +143,12 @@ use crate::consume_queue::{
     ConsumeQueue, ConsumeQueueLoadListener, ConsumeQueueStore, REFUSED, WATCHED, queue_table,
 };
 use crate::error::{
-    NotWritableReason, PutError, ReadError, StoreError, ThrottledReadErrorLogger, error_chain,
+    NotWritableReason, PutError, ReadError, ReadErrorLogger, StoreError, error_chain,
 };
 use crate::fs::disk::{Disk, RealDisk};
 use crate::index::IndexService;
 use crate::put::{
-    AppendPriorityOnFullDisk, AppendResult, AppendedRecord, DispatchedMessage, PutMessage, TagsCode,
+    AppendPriority, AppendResult, AppendedRecord, DispatchedMessage, PutMessage, TagsCode,
 };
 use crate::recovery::checkpoint::{
     CrashRecoveryCheckpoint, StoreCheckpointFiles, boot_id, is_same_boot,
@@ -193,7 +193,7 @@ const MAX_SLICES: usize = 64;
 
 /// When written records become visible to consumers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ConfirmOffsetAdvanceMode {
+pub enum ConfirmMode {
     /// As soon as they are written. For brokers with fixed roles.
     Written,
     /// When `advance_confirm` is called. For dledger groups and controller mode.
@@ -298,7 +298,7 @@ pub(crate) struct StoreCounters {
 
 /// State that is protected by the append lock.
 pub(crate) struct CommitLogAppendState {
-    tail_cache_writer: CommitLogTailCacheWriter,
+    tail_cache_writer: TailCacheWriter,
     segment_end_phy_offset: u64,
     messages_to_dispatch: Vec<DispatchedMessage>,
     last_store_timestamp: i64,
@@ -313,7 +313,7 @@ pub(crate) struct CommitLogAppendState {
 /// State of the thread that is currently writing ([`MessageStore::drive`]).
 struct CommitLogWriterState {
     dispatch_batch: Vec<DispatchedMessage>,
-    /// Records that are written but not visible yet (`ConfirmOffsetAdvanceMode::External`).
+    /// Records that are written but not visible yet (`ConfirmMode::External`).
     messages_awaiting_confirm: VecDeque<DispatchedMessage>,
     last_record_phy_offset: u64,
 }
@@ -333,7 +333,7 @@ pub type WatermarkListener = Box<dyn Fn(CommitLogWatermarks) + Send + Sync>;
 /// Called with the records that have just become visible to consumers.
 pub type MessageArrivalListener = Box<dyn Fn(&[DispatchedMessage]) + Send + Sync>;
 /// Returns whether a part of the log may be deleted. Called by the thread that deletes files.
-pub type CommitLogDeletionPredicate = Box<dyn Fn(Range<u64>) -> bool + Send + Sync>;
+pub type LogDeletionGuard = Box<dyn Fn(Range<u64>) -> bool + Send + Sync>;
 
 /// The lock on `<root>/lock`, which keeps out other brokers, including Apache's.
 pub(crate) struct StoreDirLock {
@@ -384,7 +384,7 @@ pub struct MessageStore {
     written_offset: AtomicU64,
     flushed_offset: AtomicU64,
     confirm_offset: AtomicU64,
-    /// Whether the mode is [`ConfirmOffsetAdvanceMode::External`].
+    /// Whether the mode is [`ConfirmMode::External`].
     is_confirm_set_by_replication: AtomicBool,
     /// In that external mode, the position up to which written records may become visible.
     requested_confirm_offset: AtomicU64,
@@ -419,7 +419,7 @@ pub struct MessageStore {
     previous_run_end_phy_offset: AtomicU64,
     arrival_listeners: RwLock<Vec<MessageArrivalListener>>,
     watermark_listeners: RwLock<Vec<WatermarkListener>>,
-    pub(crate) segment_deletion_predicate: OnceLock<CommitLogDeletionPredicate>,
+    pub(crate) segment_deletion_predicate: OnceLock<LogDeletionGuard>,
     fatal_error_reason: Mutex<Option<String>>,
     has_fatal_error: AtomicBool,
     /// Why writes are paused. Meaningful only while [`Self::are_writes_paused`] is set.
@@ -427,8 +427,8 @@ pub struct MessageStore {
     /// Set if the disk is fuller than the limit, or if a write lacked disk space or a file
     /// descriptor. After a failed write, only a successful write ends the pause.
     pub(crate) are_writes_paused: AtomicBool,
-    descriptor_shortage_logger: ThrottledReadErrorLogger,
-    disk_usage_error_logger: ThrottledReadErrorLogger,
+    descriptor_shortage_logger: ReadErrorLogger,
+    disk_usage_error_logger: ReadErrorLogger,
     /// A round of the writer lacked disk space or a file descriptor. The next cleanup round retries
     /// it.
     pub(crate) is_write_postponed: AtomicBool,
@@ -441,7 +441,7 @@ pub struct MessageStore {
     pub(crate) clock_step_detector: Mutex<ClockStepDetector>,
     /// Where the log ended when this broker began to accept messages as a master, and the monotonic
     /// time of that moment or of the last deletion of a topic.
-    pub(crate) became_master_offset_and_time: Mutex<Option<(u64, Duration)>>,
+    pub(crate) last_promotion: Mutex<Option<(u64, Duration)>>,
     lost_tail: crate::recovery::lost_tail::LostTailMarker,
     since_last_flush: Mutex<Stopwatch>,
     pub(crate) cold_read_buffers: ColdReadBufferPool,
@@ -453,14 +453,14 @@ pub struct MessageStore {
     was_log_replaced: bool,
     /// See [`MessageStore::truncation_count`].
     truncation_count: AtomicU64,
-    checkpoint: Mutex<StoreCheckpointWriterState>,
+    checkpoint: Mutex<CheckpointWriter>,
     signals: Arc<StoreThreadSignals>,
     threads: Mutex<Vec<JoinHandle>>,
     store_dir_lock: Mutex<Option<StoreDirLock>>,
 }
 
 /// State that is protected by [`MessageStore::checkpoint`].
-struct StoreCheckpointWriterState {
+struct CheckpointWriter {
     files: StoreCheckpointFiles,
     recovery_checkpoint: CrashRecoveryCheckpoint,
     since_last_sync: Stopwatch,
@@ -612,8 +612,8 @@ impl MessageStore {
             has_fatal_error: AtomicBool::new(false),
             pause_reason: Mutex::new(NotWritableReason::DiskFull(String::new())),
             are_writes_paused: AtomicBool::new(false),
-            descriptor_shortage_logger: ThrottledReadErrorLogger::default(),
-            disk_usage_error_logger: ThrottledReadErrorLogger::default(),
+            descriptor_shortage_logger: ReadErrorLogger::default(),
+            disk_usage_error_logger: ReadErrorLogger::default(),
             is_write_postponed: AtomicBool::new(false),
 
             // Retention.
@@ -623,7 +623,7 @@ impl MessageStore {
             clock_step_detector: Mutex::default(),
 
             closed: AtomicBool::new(false),
-            became_master_offset_and_time: Mutex::default(),
+            last_promotion: Mutex::default(),
             lost_tail,
             since_last_flush: Mutex::new(Stopwatch::start()),
             cold_read_buffers: ColdReadBufferPool::default(),
@@ -634,7 +634,7 @@ impl MessageStore {
             was_log_replaced: recovery_result.was_log_replaced,
             last_shutdown,
             truncation_count: AtomicU64::new(0),
-            checkpoint: Mutex::new(StoreCheckpointWriterState {
+            checkpoint: Mutex::new(CheckpointWriter {
                 files: checkpoint_files,
                 recovery_checkpoint,
                 since_last_sync: Stopwatch::start(),
@@ -907,13 +907,11 @@ impl MessageStore {
     }
 
     /// Chooses what advances the confirm offset from its current position.
-    pub fn set_confirm(&self, mode: ConfirmOffsetAdvanceMode) {
+    pub fn set_confirm(&self, mode: ConfirmMode) {
         self.requested_confirm_offset
             .store(self.confirm_offset(), Ordering::Release);
-        self.is_confirm_set_by_replication.store(
-            mode == ConfirmOffsetAdvanceMode::External,
-            Ordering::Release,
-        );
+        self.is_confirm_set_by_replication
+            .store(mode == ConfirmMode::External, Ordering::Release);
     }
 
     /// Makes records that end at or below `offset` visible as soon as they are written. A lower
@@ -938,7 +936,7 @@ impl MessageStore {
 
     /// Sets the function that decides whether a file of the log may be deleted. It can only be set
     /// once. A file that it rejects is kept even if the disk is full.
-    pub fn set_deletion_guard(&self, guard: CommitLogDeletionPredicate) {
+    pub fn set_deletion_guard(&self, guard: LogDeletionGuard) {
         let _ = self.segment_deletion_predicate.set(guard);
     }
 
@@ -1159,10 +1157,7 @@ impl MessageStore {
     /// Saves offsets that expect no queues, and removes the table of queues. Call it before
     /// removing queue files: after a crash in between, the next start would otherwise treat them as
     /// missing.
-    fn expect_no_queues(
-        &self,
-        checkpoint: &mut StoreCheckpointWriterState,
-    ) -> Result<(), StoreError> {
+    fn expect_no_queues(&self, checkpoint: &mut CheckpointWriter) -> Result<(), StoreError> {
         checkpoint.recovery_checkpoint.queue_count = 0;
         checkpoint.recovery_checkpoint.queue_manifest_end_phy_offset = self.confirm_offset();
         let path = self.config.root.join("offsets");

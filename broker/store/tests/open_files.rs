@@ -174,7 +174,7 @@ fn a_replica_fills_a_queue_that_it_could_not_load_after_the_shortage() {
 }
 
 #[test]
-fn a_truncation_is_refused_before_it_changes_anything() {
+fn a_truncation_without_free_descriptors_fails_before_it_changes_anything() {
     let _alone = run_alone();
     let directory = tempfile::tempdir().unwrap();
     let first_run = open_without_threads(directory.path());

@@ -137,7 +137,7 @@ fn check_lite_queue(store: &MessageStore, count: usize) {
 
 #[test]
 #[ignore = "needs to mount a file system: see the head of this file"]
-fn a_disk_that_fills_up_refuses_writes_goes_on_when_there_is_room_and_loses_nothing() {
+fn a_real_full_disk_rejects_writes_until_space_is_freed_and_loses_nothing() {
     for flush in [FlushDiskType::AsyncFlush, FlushDiskType::SyncFlush] {
         let disk = SmallDisk::mount();
         let root = disk.path().join("store");
@@ -228,7 +228,7 @@ fn a_disk_that_fills_up_refuses_writes_goes_on_when_there_is_room_and_loses_noth
 /// oldest files, even if they are not expired, and refuses writes until there is space.
 #[test]
 #[ignore = "needs to mount a file system: see the head of this file"]
-fn above_its_ratios_a_store_deletes_the_oldest_and_refuses_writes_until_there_is_room() {
+fn above_its_disk_ratios_a_store_deletes_the_oldest_files_and_rejects_writes() {
     let disk = SmallDisk::mount();
     let mut config = config(&disk.path().join("store"));
     config.disk_space_warning_level_ratio = 90;
@@ -300,7 +300,7 @@ fn above_its_ratios_a_store_deletes_the_oldest_and_refuses_writes_until_there_is
 /// save which entries it deletes.
 #[test]
 #[ignore = "needs to mount a file system: see the head of this file"]
-fn a_file_of_two_slots_is_saved_on_a_full_disk() {
+fn a_double_buffered_file_is_saved_on_a_full_disk() {
     let disk = SmallDisk::mount();
     let path = disk.path().join("state");
     let mut file = store::DoubleBufferedFile::new(path.clone());
@@ -379,7 +379,7 @@ impl Drop for ThinProvisionedDisk {
 /// Tests the real behaviour of Linux and ext4 after a failed write. The other tests simulate it.
 #[test]
 #[ignore = "needs to mount a file system: see the head of this file"]
-fn what_ext4_failed_to_write_is_on_disk_once_it_counts_as_flushed_after_a_restart() {
+fn failed_ext4_writes_are_durable_once_reported_as_flushed_after_a_restart() {
     let disk = SmallDisk::of(64 << 20);
     let Some(thin) = ThinProvisionedDisk::mount(&disk, 48 << 20) else {
         println!("not run: an ext4 cannot be mounted here");

@@ -50,7 +50,7 @@ async fn members(cluster: &DLedgerCluster, at: usize) -> (usize, usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_group_begins_with_the_backups_of_another_and_has_all_that_was_acknowledged() {
+async fn a_group_restored_from_backups_has_all_acknowledged_messages() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
     for name in ["old", "new"] {
@@ -195,7 +195,7 @@ async fn a_new_group_begins_with_the_backups_of_another_and_has_all_that_was_ack
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_log_of_a_member_is_for_its_owner_alone() {
+async fn the_log_of_a_member_is_accessible_only_to_its_owner() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = DLedgerCluster::start(dir.path(), 1, "ASYNC_FLUSH", "").await;
     let member = &cluster.nodes[cluster.leader(|_| true).await];

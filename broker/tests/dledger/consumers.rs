@@ -29,7 +29,7 @@ async fn arrived(admin: &AdminClient, address: &str, topic: &str, offset: i64) -
 }
 
 #[apply(simulated_test!)]
-async fn a_message_that_was_sent_back_comes_again_once_though_its_leader_dies_each_time() {
+async fn a_sent_back_message_is_redelivered_once_although_its_leader_dies_each_time() {
     let dir = tempfile::tempdir().unwrap();
     let more = "messageDelayLevel=1s 1s 1s 1s 1s 1s\n";
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", more).await;
@@ -86,7 +86,7 @@ async fn a_message_that_was_sent_back_comes_again_once_though_its_leader_dies_ea
 }
 
 #[apply(simulated_test!)]
-async fn who_reads_from_a_follower_reads_on_when_the_leader_dies() {
+async fn a_consumer_on_a_follower_continues_when_the_leader_dies() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
     cluster.all_sure().await;

@@ -218,17 +218,17 @@ async fn take_over(version: &str, deleted_files: i64, delayed: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_of_4_9_7_whose_first_file_is_deleted() {
+async fn takes_over_a_4_9_7_group_whose_first_file_is_deleted() {
     take_over("4.9.7", 1, &["delivered", "level"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_of_5_3_3_that_was_killed() {
+async fn takes_over_a_5_3_3_group_that_was_killed() {
     take_over("5.3.3", 0, &["delivered", "level", "timer"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_of_5_5_0() {
+async fn takes_over_a_5_5_0_group() {
     take_over("5.5.0", 0, &["delivered", "level", "timer"]).await;
 }
 

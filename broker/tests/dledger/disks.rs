@@ -92,7 +92,7 @@ async fn group(
 }
 
 /// The disk fails while messages are sent. The others continue, and a restart repairs the member.
-async fn a_disk_fails(leads: bool, faults: DiskFaults) {
+async fn check_disk_failure(leads: bool, faults: DiskFaults) {
     let dir = tempfile::tempdir().unwrap();
     let (mut cluster, disk, sick) = group(dir.path(), leads).await;
     let load = cluster.load();
@@ -123,7 +123,7 @@ async fn a_disk_fails(leads: bool, faults: DiskFaults) {
 
 /// Blocks the disk of one member for a while. The others must continue, and the member must not
 /// become leader meanwhile. Afterwards it takes part again.
-async fn a_disk_takes_nothing_for_a_while(leads: bool, faults: DiskFaults) {
+async fn check_temporary_disk_outage(leads: bool, faults: DiskFaults) {
     let dir = tempfile::tempdir().unwrap();
     let (cluster, disk, sick) = group(dir.path(), leads).await;
     let load = cluster.load();
@@ -189,43 +189,43 @@ fn sync(fault: DiskFault) -> DiskFaults {
 }
 
 #[apply(simulated_test!)]
-async fn a_leader_that_cannot_sync_its_disk_makes_room_for_another() {
-    a_disk_fails(true, sync(DiskFault::Fails(EIO))).await;
+async fn a_leader_that_cannot_sync_its_disk_steps_down() {
+    check_disk_failure(true, sync(DiskFault::Fails(EIO))).await;
 }
 
 #[apply(simulated_test!)]
-async fn a_leader_that_cannot_write_its_disk_makes_room_for_another() {
-    a_disk_fails(true, write(DiskFault::Fails(EIO))).await;
+async fn a_leader_that_cannot_write_its_disk_steps_down() {
+    check_disk_failure(true, write(DiskFault::Fails(EIO))).await;
 }
 
 #[apply(simulated_test!)]
-async fn a_follower_that_cannot_sync_its_disk_holds_nobody_up() {
-    a_disk_fails(false, sync(DiskFault::Fails(EIO))).await;
+async fn a_follower_that_cannot_sync_its_disk_does_not_block_the_group() {
+    check_disk_failure(false, sync(DiskFault::Fails(EIO))).await;
 }
 
 #[apply(simulated_test!)]
-async fn a_follower_that_cannot_write_its_disk_holds_nobody_up() {
-    a_disk_fails(false, write(DiskFault::Fails(EIO))).await;
+async fn a_follower_that_cannot_write_its_disk_does_not_block_the_group() {
+    check_disk_failure(false, write(DiskFault::Fails(EIO))).await;
 }
 
 #[apply(simulated_test!)]
-async fn a_leader_whose_disk_is_full_makes_room_for_another_until_there_is_room() {
-    a_disk_takes_nothing_for_a_while(true, write(DiskFault::Fails(ENOSPC))).await;
+async fn a_leader_whose_disk_is_full_steps_down_until_space_is_freed() {
+    check_temporary_disk_outage(true, write(DiskFault::Fails(ENOSPC))).await;
 }
 
 #[apply(simulated_test!)]
-async fn a_follower_whose_disk_is_full_holds_nobody_up_and_goes_on_when_there_is_room() {
-    a_disk_takes_nothing_for_a_while(false, write(DiskFault::Fails(ENOSPC))).await;
+async fn a_follower_whose_disk_is_full_does_not_block_the_group_and_recovers() {
+    check_temporary_disk_outage(false, write(DiskFault::Fails(ENOSPC))).await;
 }
 
 #[apply(simulated_test!)]
-async fn a_leader_whose_writes_hang_makes_room_for_another_until_they_return() {
-    a_disk_takes_nothing_for_a_while(true, write(DiskFault::Hangs)).await;
+async fn a_leader_whose_writes_hang_steps_down_until_they_return() {
+    check_temporary_disk_outage(true, write(DiskFault::Hangs)).await;
 }
 
 /// The Raft thread itself hangs in this test, so the member cannot step down on its own.
 #[apply(simulated_test!)]
-async fn a_leader_that_hangs_itself_is_no_master_any_more_and_the_others_go_on() {
+async fn a_leader_whose_raft_thread_hangs_stops_being_master_and_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let (cluster, disk, sick) = group(dir.path(), true).await;
     cluster
@@ -264,16 +264,16 @@ async fn a_leader_that_hangs_itself_is_no_master_any_more_and_the_others_go_on()
 }
 
 #[apply(simulated_test!)]
-async fn a_leader_whose_syncs_hang_makes_room_for_another_until_they_return() {
-    a_disk_takes_nothing_for_a_while(true, sync(DiskFault::Hangs)).await;
+async fn a_leader_whose_syncs_hang_steps_down_until_they_return() {
+    check_temporary_disk_outage(true, sync(DiskFault::Hangs)).await;
 }
 
 #[apply(simulated_test!)]
-async fn a_follower_whose_writes_hang_holds_nobody_up_and_goes_on_when_they_return() {
-    a_disk_takes_nothing_for_a_while(false, write(DiskFault::Hangs)).await;
+async fn a_follower_whose_writes_hang_does_not_block_the_group_and_recovers() {
+    check_temporary_disk_outage(false, write(DiskFault::Hangs)).await;
 }
 
 #[apply(simulated_test!)]
-async fn a_follower_whose_syncs_hang_holds_nobody_up_and_goes_on_when_they_return() {
-    a_disk_takes_nothing_for_a_while(false, sync(DiskFault::Hangs)).await;
+async fn a_follower_whose_syncs_hang_does_not_block_the_group_and_recovers() {
+    check_temporary_disk_outage(false, sync(DiskFault::Hangs)).await;
 }

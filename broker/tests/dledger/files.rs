@@ -22,7 +22,7 @@ const OF_THIS_MACHINE: [&str; 9] = [
 ];
 
 #[apply(simulated_test!)]
-async fn the_files_of_the_distribution_make_a_group_that_outlives_its_leader() {
+async fn apache_example_property_files_start_a_group_that_survives_its_leader() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::prepare(dir.path(), 3, "SYNC_FLUSH", "").await;
 

@@ -56,7 +56,7 @@ async fn lock(at: &RecordingClient, code: i32, group: &str, client_id: &str) -> 
 }
 
 #[apply(simulated_test!)]
-async fn planned_changes_cost_no_send_and_keep_the_order_and_a_master_in_the_route() {
+async fn planned_leader_changes_fail_no_send_and_keep_the_order_and_a_master_in_the_route() {
     let dir = tempfile::tempdir().unwrap();
     let (mut cluster, first) = group(&dir, "shutdownDrainMs=2000\n").await;
     cluster.known_as_master(first).await;
@@ -175,7 +175,7 @@ async fn a_follower_serves_producers_and_consumers_as_the_master_does() {
 
 /// The refusal comes after an election timeout, in which the request waits for a later term.
 #[apply(simulated_test!)]
-async fn a_request_for_the_master_of_this_term_goes_no_further() {
+async fn a_forwarded_request_is_not_forwarded_again_in_the_same_term() {
     let dir = tempfile::tempdir().unwrap();
     let (cluster, leader) = group(&dir, "").await;
     let follower = client(&cluster, (leader + 1) % 3);
@@ -224,7 +224,7 @@ async fn pulls_that_wait_at_a_master_are_answered_when_it_is_replaced_or_dies() 
 }
 
 #[apply(simulated_test!)]
-async fn locks_outlive_masters_and_only_consumers_without_locks_are_made_to_rebalance() {
+async fn queue_locks_survive_master_changes_and_only_consumers_without_locks_rebalance() {
     let dir = tempfile::tempdir().unwrap();
     let (mut cluster, first) = group(&dir, "").await;
     let members: Vec<_> = (0..3).map(|at| client(&cluster, at)).collect();
@@ -286,7 +286,7 @@ async fn locks_outlive_masters_and_only_consumers_without_locks_are_made_to_reba
 /// While a member is down, the operator points its Service at another member. A connection that is
 /// opened meanwhile stays with that other member, even after the first one has become master.
 #[apply(simulated_test!)]
-async fn the_master_knows_a_consumer_whose_connection_to_it_ends_at_a_follower() {
+async fn the_master_lists_a_consumer_that_is_connected_through_a_follower() {
     let dir = tempfile::tempdir().unwrap();
     let (cluster, leader) = group(&dir, "").await;
     let [own, lent] = [(); 2].map(|()| client(&cluster, (leader + 1) % 3));
@@ -366,7 +366,7 @@ async fn forwarded_oneway_sends_wait_for_a_quota_also_after_their_producer_has_l
 }
 
 #[apply(simulated_test!)]
-async fn forwarded_oneway_sends_that_find_no_room_slow_their_producer() {
+async fn forwarded_oneway_sends_apply_backpressure_to_their_producer() {
     let dir = tempfile::tempdir().unwrap();
     let (cluster, leader) = group(&dir, "").await;
     set_quota(&client(&cluster, leader), 5).await;

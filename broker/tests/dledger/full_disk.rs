@@ -8,7 +8,7 @@ use crate::disks::{DiskFault, DiskFaults, ENOSPC, FaultyDisk, write};
 use crate::group::DLedgerCluster;
 
 #[apply(simulated_test!)]
-async fn a_follower_without_room_goes_on_voting_and_goes_on_when_there_is_room() {
+async fn a_follower_with_a_full_disk_keeps_voting_and_catches_up_when_space_is_freed() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster =
         DLedgerCluster::prepare(dir.path(), 3, "SYNC_FLUSH", "preferredLeaderId=n1\n").await;

@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn a_history_that_fits_one_log_is_told_from_one_that_does_not() {
+    fn the_checker_accepts_consistent_histories_and_rejects_inconsistent_ones() {
         assert!(HistoryFixture::good().fits());
         type HistoryMutation = fn(&mut HistoryFixture);
         let bad: [(&str, HistoryMutation); 9] = [

@@ -39,17 +39,17 @@ async fn leaders_die(flush: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_acknowledged_is_lost_when_leaders_are_killed_and_synced_disks_are_promised() {
+async fn nothing_acknowledged_is_lost_when_leaders_are_killed_under_sync_flush() {
     leaders_die("SYNC_FLUSH").await;
 }
 
 #[apply(simulated_test!)]
-async fn nothing_acknowledged_is_lost_when_leaders_are_killed_without_synced_disks() {
+async fn nothing_acknowledged_is_lost_when_leaders_are_killed_under_async_flush() {
     leaders_die("ASYNC_FLUSH").await;
 }
 
 #[apply(simulated_test!)]
-async fn a_leader_that_stops_hands_over_and_all_of_it_survives_the_death_of_everybody() {
+async fn a_stopping_leader_hands_over_and_messages_survive_killing_all_members() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "SYNC_FLUSH", "").await;
     cluster.all_level().await;
@@ -80,8 +80,7 @@ async fn a_leader_that_stops_hands_over_and_all_of_it_survives_the_death_of_ever
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_was_stopped_in_its_tracks_takes_no_late_writes_and_an_empty_volume_fills_again()
- {
+async fn a_frozen_leader_accepts_no_late_writes_and_an_empty_volume_is_refilled() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster =
         DLedgerCluster::prepare_with(GroupTimeouts::Default, dir.path(), 3, "ASYNC_FLUSH", "")

@@ -11,7 +11,7 @@ use crate::group::DLedgerCluster;
 const BOOT_ID: usize = 8;
 
 #[apply(simulated_test!)]
-async fn a_power_cut_under_async_flush_is_one_also_when_the_member_starts_under_sync_flush() {
+async fn a_power_cut_under_async_flush_is_detected_after_a_switch_to_sync_flush() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
     let load = cluster.load();
@@ -88,7 +88,7 @@ async fn a_member_without_its_log_starts_only_while_another_member_has_one() {
 
 /// The member runs on a copy of the log for a while, and then gets its old volume back.
 #[apply(simulated_test!)]
-async fn a_member_whose_log_was_replaced_is_not_sure_of_its_entries() {
+async fn a_member_whose_log_was_replaced_assumes_that_it_may_have_lost_entries() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "SYNC_FLUSH", "").await;
     cluster.all_sure().await;

@@ -244,17 +244,17 @@ async fn leaders_die_at_once(flush: &str) {
 }
 
 #[apply(simulated_test!)]
-async fn no_acknowledged_change_is_forgotten_when_leaders_die_at_once_with_synced_disks() {
+async fn acknowledged_metadata_survives_an_immediate_leader_kill_under_sync_flush() {
     leaders_die_at_once("SYNC_FLUSH").await;
 }
 
 #[apply(simulated_test!)]
-async fn no_acknowledged_change_is_forgotten_when_leaders_die_at_once_without_synced_disks() {
+async fn acknowledged_metadata_survives_an_immediate_leader_kill_under_async_flush() {
     leaders_die_at_once("ASYNC_FLUSH").await;
 }
 
 #[apply(simulated_test!)]
-async fn a_topic_that_a_send_made_outlives_its_leader_with_the_message() {
+async fn an_auto_created_topic_and_its_message_survive_a_leader_change() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
     cluster.all_sure().await;
@@ -319,7 +319,7 @@ async fn the_mapping_of_a_static_topic_outlives_its_leader() {
 }
 
 #[apply(simulated_test!)]
-async fn a_change_that_the_others_never_heard_of_is_in_doubt_and_then_gone_everywhere() {
+async fn an_unreplicated_change_has_an_unknown_outcome_and_is_rolled_back_everywhere() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
     cluster.all_sure().await;
@@ -416,7 +416,7 @@ fn create_all(topics: Vec<TopicConfig>) -> RemotingCommand {
 }
 
 #[apply(simulated_test!)]
-async fn two_thousand_topics_made_at_once_are_there_after_the_leader_s_death() {
+async fn two_thousand_topics_created_at_once_survive_the_death_of_the_leader() {
     const TOPICS: i32 = 2_000;
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
@@ -452,7 +452,7 @@ pub(crate) fn expire_log(node: &TestMember) {
 }
 
 #[apply(simulated_test!)]
-async fn who_was_away_or_lost_its_volume_learns_all_rows_though_their_first_entries_are_deleted() {
+async fn a_lagging_or_empty_member_learns_all_metadata_after_its_log_entries_have_expired() {
     let dir = tempfile::tempdir().unwrap();
     let more = "fileReservedTime=1\ncleanResourceInterval=50\n";
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", more).await;
@@ -552,7 +552,7 @@ async fn who_was_away_or_lost_its_volume_learns_all_rows_though_their_first_entr
 }
 
 #[apply(simulated_test!)]
-async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_delayed_once() {
+async fn a_new_leader_has_all_metadata_and_delivers_delayed_messages_once() {
     const DELAYED: usize = 8;
     const CONSUMED: i64 = 7;
     const GROUP: &str = "readers";
@@ -658,7 +658,7 @@ fn to_queue(queue: &str, topic: &str, body: &str) -> RemotingCommand {
 }
 
 #[apply(simulated_test!)]
-async fn a_topic_that_is_deleted_and_made_anew_begins_at_nothing_on_every_member() {
+async fn a_recreated_topic_starts_at_offset_zero_on_every_member() {
     const NAME: &str = "topic-anew";
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
@@ -724,7 +724,7 @@ async fn a_topic_that_is_deleted_and_made_anew_begins_at_nothing_on_every_member
 }
 
 #[apply(simulated_test!)]
-async fn a_killed_member_does_not_delete_a_topic_again_that_was_made_anew() {
+async fn a_killed_member_does_not_replay_the_deletion_of_a_recreated_topic() {
     const NAME: &str = "topic-anew";
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
@@ -802,7 +802,7 @@ fn newest(acknowledged: &AcknowledgedMessages) -> BTreeMap<u64, u64> {
 }
 
 #[apply(simulated_test!)]
-async fn a_topic_that_is_deleted_under_load_takes_nothing_of_what_comes_after() {
+async fn deleting_a_topic_under_load_loses_no_message_sent_afterwards() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
     cluster.all_sure().await;
@@ -838,7 +838,7 @@ async fn a_topic_that_is_deleted_under_load_takes_nothing_of_what_comes_after() 
 }
 
 #[apply(simulated_test!)]
-async fn files_that_are_lost_or_put_back_from_before_do_not_change_what_is_known() {
+async fn lost_or_stale_config_files_do_not_change_the_metadata() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
     cluster.all_sure().await;
@@ -912,7 +912,7 @@ async fn files_that_are_lost_or_put_back_from_before_do_not_change_what_is_known
 
 /// The directory was used by a broker in another mode before.
 #[apply(simulated_test!)]
-async fn what_the_files_said_before_the_first_start_is_known_to_the_whole_group() {
+async fn metadata_in_config_files_from_before_the_first_start_reaches_the_whole_group() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::prepare(dir.path(), 3, "ASYNC_FLUSH", "").await;
     let topics = r#"{"dataVersion":{"counter":4,"timestamp":1},"topicConfigTable":{

@@ -218,7 +218,7 @@ fn log(directory: &Path, end: u64) -> Vec<u8> {
 }
 
 #[apply(simulated_test!)]
-async fn a_leader_that_is_cut_off_steps_down_and_takes_nothing_while_another_leads() {
+async fn a_partitioned_leader_steps_down_and_accepts_nothing_while_another_leads() {
     let group = PartitionFixture::start("SYNC_FLUSH").await;
     let old = group.leader().await;
     group.network.isolate(old);
@@ -238,7 +238,7 @@ async fn a_leader_that_is_cut_off_steps_down_and_takes_nothing_while_another_lea
 }
 
 #[apply(simulated_test!)]
-async fn a_leader_that_hears_nobody_or_whom_nobody_hears_makes_room_for_another() {
+async fn a_leader_in_a_one_way_partition_is_replaced() {
     let group = PartitionFixture::start("ASYNC_FLUSH").await;
     for deaf in [true, false] {
         let old = group.leader().await;
@@ -258,7 +258,7 @@ async fn a_leader_that_hears_nobody_or_whom_nobody_hears_makes_room_for_another(
 }
 
 #[apply(simulated_test!)]
-async fn a_follower_that_is_cut_off_in_whole_or_in_part_disturbs_nobody() {
+async fn a_fully_or_partly_partitioned_follower_does_not_disrupt_the_group() {
     let group = PartitionFixture::start("ASYNC_FLUSH").await;
     let before = group.term().await;
     for kind in 0..5 {
@@ -284,7 +284,7 @@ async fn a_follower_that_is_cut_off_in_whole_or_in_part_disturbs_nobody() {
 }
 
 #[apply(simulated_test!)]
-async fn a_slow_link_to_one_follower_does_not_slow_the_group_down_and_torn_ones_do_not_stop_it() {
+async fn a_slow_follower_link_does_not_slow_the_group_and_torn_links_do_not_stop_it() {
     /// The rate of the slow link, at which all messages would take half a minute.
     const BYTES_PER_SECOND: u64 = 2 * 1024;
     const MESSAGES: u64 = 500;
@@ -335,8 +335,7 @@ async fn a_slow_link_to_one_follower_does_not_slow_the_group_down_and_torn_ones_
 }
 
 #[apply(simulated_test!)]
-async fn whatever_happens_to_network_and_members_nothing_acknowledged_is_lost_and_no_reader_is_deceived()
- {
+async fn random_network_and_member_faults_lose_nothing_and_keep_reads_consistent() {
     let mut rng = fastrand::Rng::new();
     let mut group = PartitionFixture::start(["SYNC_FLUSH", "ASYNC_FLUSH"][rng.usize(..2)]).await;
     let mut dead = None;

@@ -37,7 +37,7 @@ fn change(code: i32, popped: &RemotingCommand, offset: &str) -> RemotingCommand 
 }
 
 #[apply(simulated_test!)]
-async fn a_new_leader_knows_what_consumers_have() {
+async fn a_new_leader_knows_the_leases_of_popped_messages() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
     cluster.all_sure().await;

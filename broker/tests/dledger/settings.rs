@@ -24,7 +24,7 @@ fn set(conf: &Path, key: &str, value: &str) {
 }
 
 #[apply(simulated_test!)]
-async fn members_sync_as_each_is_told_and_one_whose_files_have_another_size_is_left_out() {
+async fn members_may_differ_in_flush_type_but_not_in_log_file_size() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::prepare(dir.path(), 3, "SYNC_FLUSH", "").await;
     set(&cluster.nodes[1].conf, "flushDiskType", "ASYNC_FLUSH");

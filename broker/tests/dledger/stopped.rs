@@ -29,7 +29,7 @@ async fn led_by_one_of(cluster: &DLedgerCluster, members: &[usize]) -> usize {
 }
 
 #[apply(simulated_test!)]
-async fn what_waited_in_the_sockets_of_a_stopped_leader_is_not_acknowledged_by_it() {
+async fn sends_buffered_at_a_paused_leader_are_not_acknowledged_by_it() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = DLedgerCluster::start(dir.path(), 3, "SYNC_FLUSH", "").await;
     cluster.all_sure().await;
@@ -96,7 +96,7 @@ async fn what_waited_in_the_sockets_of_a_stopped_leader_is_not_acknowledged_by_i
 }
 
 #[apply(simulated_test!)]
-async fn a_preferred_leader_that_goes_is_not_made_leader_again_while_it_drains() {
+async fn a_stopping_preferred_leader_is_not_made_leader_again_while_it_drains() {
     let dir = tempfile::tempdir().unwrap();
     // The drain time is longer than a new leader waits before it transfers the leadership to the
     // preferred member.

@@ -12,7 +12,7 @@ use crate::group::DLedgerCluster;
 const MESSAGES: usize = 20;
 
 #[apply(simulated_test!)]
-async fn a_new_leader_delivers_what_the_old_one_has_not() {
+async fn a_new_leader_delivers_the_remaining_timer_messages() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
     cluster.all_sure().await;

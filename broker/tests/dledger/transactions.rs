@@ -32,7 +32,7 @@ pub(crate) fn commit(queue_offset: &str, position: &str) -> RemotingCommand {
 }
 
 #[apply(simulated_test!)]
-async fn a_new_leader_goes_on_with_open_half_messages_and_knows_the_others() {
+async fn a_new_leader_checks_open_transactions_and_remembers_decided_ones() {
     let dir = tempfile::tempdir().unwrap();
     let more = "transactionCheckInterval=100\ntransactionTimeOut=0\ntransactionCheckMax=1000000\n";
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", more).await;

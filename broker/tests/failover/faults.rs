@@ -65,7 +65,7 @@ pub(crate) async fn fail_masters(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_members_that_require_two_copies_go_on_without_one() {
+async fn three_members_that_require_two_replicas_survive_the_loss_of_one() {
     let dir = tempfile::tempdir().unwrap();
     let config = format!("{REQUIRED}flushDiskType=SYNC_FLUSH\nhaSlaveAckAfterFlush=true\n");
     let mut group = FailoverGroup::start(dir.path(), 3, &config).await;

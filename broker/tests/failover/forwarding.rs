@@ -12,7 +12,7 @@ use crate::oneway::{send_oneway, set_quota, wait_until_stored};
 use crate::ordered_producer::{OrderedProducer, numbered};
 
 #[apply(simulated_test!)]
-async fn a_master_that_stops_costs_no_send_and_no_lock() {
+async fn stopping_a_master_fails_no_send_and_loses_no_lock() {
     let dir = tempfile::tempdir().unwrap();
     let config = format!("{REQUIRED}shutdownDrainMs=2000\n");
     let mut group = FailoverGroup::start(dir.path(), 2, &config).await;

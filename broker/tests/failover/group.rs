@@ -8,7 +8,7 @@ use harness::{
     RecordingClient, admin_client, admin_client_on, eventually, free_ports, name_server_config,
 };
 use namesrv::{NameServer, NamesrvConfig};
-use protocol::controller::{ControllerBrokerGroupState, ReplicaFailoverStatus};
+use protocol::controller::{BrokerGroupState, ReplicaFailoverStatus};
 use remoting::client::RemotingClient;
 
 use crate::common::load::{AcknowledgedMessages, LoadGenerator, check, read_all};
@@ -87,7 +87,7 @@ impl FailoverGroup {
 
     /// Waits until one of these members serves as master, exactly these members are in sync, and
     /// the others follow the master.
-    pub(crate) async fn in_sync(&self, members: &[usize]) -> (usize, ControllerBrokerGroupState) {
+    pub(crate) async fn in_sync(&self, members: &[usize]) -> (usize, BrokerGroupState) {
         eventually("a master with these members in sync", async || {
             let mut all = Vec::new();
             for at in members {

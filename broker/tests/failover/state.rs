@@ -76,7 +76,7 @@ async fn topics_groups_offsets_and_waiting_messages_reach_the_next_master() {
 }
 
 #[apply(simulated_test!)]
-async fn a_required_pair_without_its_slave_refuses_sends_and_serves_consumers() {
+async fn a_master_without_its_required_slave_rejects_sends_and_serves_consumers() {
     let dir = tempfile::tempdir().unwrap();
     let mut group = FailoverGroup::start(dir.path(), 2, REQUIRED).await;
     let master = group.settled().await;
@@ -195,7 +195,7 @@ async fn controller_mode_is_turned_on_and_off_with_the_messages_kept() {
 }
 
 #[apply(simulated_test!)]
-async fn a_member_that_refuses_nothing_yet_forwards_user_and_subscription() {
+async fn a_member_without_authentication_still_forwards_user_and_subscription() {
     let dir = tempfile::tempdir().unwrap();
     let account = r#"{"accessKey":"brokers","secretKey":"secret-of-brokers"}"#;
     let config = format!("{PREFERRED}innerClientAuthenticationCredentials={account}\n");

@@ -46,7 +46,7 @@ async fn refusal(client: &TestClient, request: RemotingCommand) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refused_request_for_statistics_does_not_count_as_zero() {
+async fn a_denied_statistics_request_is_not_reported_as_zero() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("plain_acl.yml"), ACCOUNTS).unwrap();
     let credentials = r#"{"accessKey":"administrator","secretKey":"secret-2"}"#;

@@ -174,7 +174,7 @@ async fn decide(client: &RecordingClient, end: &RemotingCommand, decision: &str)
 }
 
 #[apply(simulated_test!)]
-async fn what_is_due_without_a_master_arrives_once_through_another_group() {
+async fn messages_due_without_a_master_are_delivered_once_through_another_group() {
     let cluster = ActingMasterCluster::new().await;
     let master = cluster.start("a", 0, |_| {}).await;
     let slave = cluster.start("a", 1, |_| {}).await;
@@ -298,7 +298,7 @@ async fn without_remote_escape_messages_wait_for_the_master() {
 }
 
 #[apply(simulated_test!)]
-async fn transactions_that_were_handed_over_stay_finished_behind_one_that_was_not() {
+async fn an_escaped_transaction_stays_finished_although_an_earlier_one_is_open() {
     let cluster = ActingMasterCluster::new().await;
     let master = cluster.start("a", 0, |_| {}).await;
     let slave = cluster.start("a", 1, |_| {}).await;

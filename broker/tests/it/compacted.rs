@@ -209,7 +209,7 @@ async fn a_slave_keeps_a_file_until_it_has_its_masters_copies() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_compacted_topic_stays_one() {
+async fn the_cleanup_policy_of_a_compacted_topic_cannot_be_changed() {
     let rig = TestBroker::start().await;
     create(&rig.admin).await;
     let fields = [

@@ -147,7 +147,7 @@ async fn a_push_consumer_soon_learns_that_the_rest_was_skipped() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiting_pull_is_woken_by_a_message_that_its_expression_wants() {
+async fn a_waiting_pull_is_woken_by_a_message_that_matches_its_expression() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker(small_config(directory.path())).await;
     let client = TestClient::of(&broker);
@@ -185,7 +185,7 @@ async fn a_waiting_pull_is_woken_by_a_message_that_its_expression_wants() {
 
 /// Most of the log is on disk only, over several files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pull_through_many_unwanted_messages_goes_on_and_misses_none() {
+async fn a_filtered_pull_scans_many_messages_and_misses_no_match() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker(small_config(directory.path())).await;
     let client = TestClient::of(&broker);

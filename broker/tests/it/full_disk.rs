@@ -124,7 +124,7 @@ async fn a_timer_message_pins_no_file_on_the_full_disks_of_master_and_slave() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_end_of_the_reserve_is_for_deliveries_that_free_the_oldest_file() {
+async fn the_last_of_the_disk_reserve_is_kept_for_deliveries_that_free_the_oldest_file() {
     let disk = Arc::new(FillingDisk::default());
     let rig = TestBroker::builder()
         .disk(Arc::clone(&disk) as _)

@@ -315,7 +315,7 @@ async fn rig(clock: &Arc<AdjustableClock>) -> (TestBroker, u16) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_goes_from_a_producer_to_a_consumer_until_it_is_acknowledged() {
+async fn a_message_is_redelivered_to_a_grpc_consumer_until_it_is_acknowledged() {
     let clock = Arc::new(AdjustableClock::default());
     let (rig, port) = rig(&clock).await;
     let client = GrpcTestClient::connect(port, "client").await;
@@ -431,7 +431,7 @@ async fn a_message_goes_from_a_producer_to_a_consumer_until_it_is_acknowledged()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_highest_priority_comes_first_and_failed_messages_when_the_group_says() {
+async fn the_highest_priority_is_delivered_first_and_backoff_follows_the_group_policy() {
     let clock = Arc::new(AdjustableClock::default());
     let (rig, port) = rig(&clock).await;
     let client = GrpcTestClient::connect(port, "client").await;
@@ -467,7 +467,7 @@ async fn the_highest_priority_comes_first_and_failed_messages_when_the_group_say
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transaction_is_delivered_after_its_commit_or_after_a_question() {
+async fn a_transaction_is_delivered_after_its_commit_or_after_a_check() {
     let clock = Arc::new(AdjustableClock::default());
     let (rig, port) = rig(&clock).await;
     let client = GrpcTestClient::connect(port, "client").await;
@@ -642,7 +642,7 @@ async fn after_a_restart_only_the_push_consumers_that_return_keep_their_messages
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn accounts_hold_for_these_clients_too() {
+async fn acl_accounts_apply_to_grpc_clients() {
     for of_users in [false, true] {
         check_accounts(of_users).await;
     }
@@ -734,7 +734,7 @@ async fn endpoints(client: &GrpcTestClient, topic: &str) -> Result<Vec<String>, 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
+async fn external_and_internal_clients_get_addresses_that_they_can_reach() {
     let directory = tempfile::tempdir().unwrap();
     let names = name_server(directory.path()).await;
     let inside = free_port();

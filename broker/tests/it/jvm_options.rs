@@ -50,7 +50,7 @@ fn system_properties_name_the_store_and_its_limits() {
 }
 
 #[test]
-fn variables_of_links_to_services_set_no_key() {
+fn service_link_environment_variables_set_no_config_key() {
     let variables = [
         ("ROCKETMQ_HTTP_PORT", "tcp://10.0.0.1:80"),
         ("ROCKETMQ_LISTEN_PORT", "udp://[fd00::1]:53"),
@@ -100,7 +100,7 @@ fn system_properties_name_the_files_for_tls_and_accounts() {
 }
 
 #[test]
-fn the_file_of_the_proxy_names_the_file_of_the_broker_and_may_ask_for_protection() {
+fn proxy_config_names_the_broker_config_and_may_require_security() {
     let run_with = |args, proxy| {
         let files = [
             ("conf/rmq-proxy.json", proxy),
@@ -132,7 +132,7 @@ fn the_file_of_the_proxy_names_the_file_of_the_broker_and_may_ask_for_protection
 }
 
 #[test]
-fn the_keys_of_the_proxy_count_or_are_named() {
+fn proxy_config_keys_take_effect_or_are_reported() {
     let run_with = |args, proxy| {
         run(
             args,

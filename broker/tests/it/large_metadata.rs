@@ -44,7 +44,7 @@ fn in_cluster(store: &Path, name_server: &str) -> BrokerConfig {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_that_no_frame_holds_is_registered_and_stays_so() {
+async fn a_topic_table_larger_than_a_frame_is_registered_and_stays_registered() {
     let dir = tempfile::tempdir().unwrap();
     with_topics(dir.path(), MANY);
     let server = name_server(dir.path()).await;
@@ -163,7 +163,7 @@ async fn java_sees_the_last_topic_and_group_too() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slave_copies_tables_that_no_frame_holds() {
+async fn a_slave_copies_tables_larger_than_a_frame() {
     let dir = tempfile::tempdir().unwrap();
     with_topics(&dir.path().join("a"), MANY);
     let master = start_broker(small_config(&dir.path().join("a"))).await;

@@ -7,7 +7,7 @@ mod restore;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_core::lite::LiteParentTopicGroupClientKey;
+use broker_core::lite::LiteClientKey;
 use harness::{AdjustableClock, RecordingClient, TestBroker, eventually, request, send_request};
 use protocol::message::{BatchMessage, push_batch_message, records};
 use protocol::{RemotingCommand, lite, request_code as code, response_code};
@@ -304,7 +304,7 @@ async fn only_a_valid_name_on_a_parent_enters_a_lite_topic() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_comes_again_until_it_is_a_dead_letter_of_its_group_alone() {
+async fn a_message_is_redelivered_until_it_becomes_a_dead_letter_of_its_group_only() {
     let (rig, clock) = start(&[]).await;
     produce(&rig, &["a0"]).await;
     let client = LiteClient::new(&rig, "G", "one");
@@ -501,20 +501,18 @@ async fn a_pull_of_a_lite_topic_obeys_the_settings_of_its_parent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_lite_topics_are_looked_at_when_the_leases_have_been_read() {
+async fn all_lite_topics_are_rescanned_after_the_leases_are_loaded() {
     let (rig, _) = start(&[]).await;
     let state = &rig.broker.state;
     produce(&rig, &["a0"]).await;
     let client = LiteClient::new(&rig, "G", "one");
     client.sync("PARTIAL_ADD", &["a"]).await;
     // Clear the ready mark, as a pop would whose lease was then lost in a master change.
-    state
-        .lite_subscriptions
-        .take_ready(LiteParentTopicGroupClientKey {
-            parent_topic: "chat",
-            group: "G",
-            client_id: "one",
-        });
+    state.lite_subscriptions.take_ready(LiteClientKey {
+        parent_topic: "chat",
+        group: "G",
+        client_id: "one",
+    });
     state.pop_leases.invalidate();
     assert_eq!(bodies(&client.pop().await), ["a0"]);
     rig.stop().await;

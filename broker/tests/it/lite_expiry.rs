@@ -117,7 +117,7 @@ async fn master_slave_and_a_restored_log_agree_on_expiry_and_deletion() {
 }
 
 #[apply(simulated_test!)]
-async fn after_an_unfinished_removal_the_next_master_continues_behind_the_consumers() {
+async fn after_an_unfinished_removal_the_next_master_continues_past_the_consumer_offsets() {
     let first = TestBroker::start().await;
     create_parent(&first.admin, "p", -1).await;
     consume(&first, "p", "a", 3).await;
@@ -136,7 +136,7 @@ async fn after_an_unfinished_removal_the_next_master_continues_behind_the_consum
 }
 
 #[apply(simulated_test!)]
-async fn an_empty_volume_learns_where_lite_topics_end_whose_messages_are_gone() {
+async fn an_empty_volume_learns_the_end_offsets_of_lite_topics_without_messages() {
     let clock = Arc::new(AdjustableClock::default());
     let builder = TestBroker::builder().config(of_group).clock(clock.clone());
     let master = builder.start().await;

@@ -86,7 +86,7 @@ fn committed(rig: &TestBroker) -> Option<i64> {
 }
 
 #[tokio::test]
-async fn a_plain_restart_sends_no_consumer_back() {
+async fn a_plain_restart_rewinds_no_consumer() {
     let rig = restarted(false).await;
     assert_eq!(pull(&rig.admin, "T", 15).await, None);
     assert_eq!(commit(&rig, &rig.admin, 15).await, Some(15));
@@ -136,7 +136,7 @@ async fn the_first_commit_of_a_group_is_stored_but_lets_no_consumer_past_the_for
 }
 
 #[tokio::test]
-async fn a_push_consumer_is_sent_back_to_its_first_unprocessed_message() {
+async fn a_push_consumer_is_rewound_to_its_first_unprocessed_message() {
     const COMMIT_AND_SUBSCRIPTION: &str = "5";
     let rig = restarted(true).await;
     for (commit_offset, expected) in [("14", KEPT), ("7", 7)] {
@@ -244,7 +244,7 @@ async fn broadcasting_members_cross_a_fork_one_by_one() {
 }
 
 #[tokio::test]
-async fn a_consumer_may_start_at_an_offset_that_the_broker_has_told_it() {
+async fn a_consumer_may_start_at_an_offset_that_the_broker_has_returned() {
     let far_future = i64::MAX.to_string();
     for question in [code::GET_MAX_OFFSET, code::SEARCH_OFFSET_BY_TIMESTAMP] {
         let rig = restarted(true).await;
@@ -279,7 +279,7 @@ async fn a_reset_and_a_tool_may_go_past_a_fork() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slave_that_a_person_promotes_forks_the_log() {
+async fn a_manually_promoted_slave_forks_the_log() {
     let directory = tempfile::tempdir().unwrap();
     let slave_config = slave(directory.path(), 1);
     let first = start_broker(master(directory.path(), "ASYNC_MASTER")).await;

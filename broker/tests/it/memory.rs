@@ -7,7 +7,7 @@ use broker_core::filter::MAX_TAG_EXPRESSION_BYTES;
 use harness::{RecordingClient, TestBroker, eventually, pull_request, request, send_request};
 use protocol::message::records;
 use protocol::{RemotingCommand, request_code as code, response_code};
-use store::ConfirmOffsetAdvanceMode;
+use store::ConfirmMode;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
@@ -94,7 +94,7 @@ async fn consumers_of_one_large_message_share_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_responses_of_one_connection_are_made_as_it_takes_them() {
+async fn large_responses_are_built_only_as_fast_as_the_connection_drains() {
     const MESSAGES: u8 = 8;
     let rig = rig().await;
     let mut frames = Vec::new();
@@ -155,7 +155,7 @@ async fn under_pressure_batches_are_small_and_large_messages_wait() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn administrators_are_served_when_clients_have_taken_all_they_can() {
+async fn administrators_are_served_when_clients_have_used_up_their_memory() {
     let rig = rig().await;
     let memory = &rig.broker.state.node.memory;
     let taken = [
@@ -283,7 +283,7 @@ async fn tag_expressions_and_attempt_ids_have_a_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_filter_of_waiting_polls_counts_once_and_needs_room() {
+async fn the_filter_of_waiting_polls_is_charged_once_and_must_fit_the_budget() {
     let sql = "a = 1 OR ".repeat(50) + "TAGS = 'wanted'";
     for (kind, expression) in [("TAG", many_tags("wanted")), ("SQL92", sql)] {
         let rig = rig().await;
@@ -324,7 +324,7 @@ async fn the_filter_of_waiting_polls_counts_once_and_needs_room() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_that_waits_counts_with_its_decoded_fields() {
+async fn a_waiting_request_is_charged_for_its_decoded_fields() {
     const FIELDS: usize = 500;
     let rig = rig().await;
     let [.., mut notification] = polls("TAG", "*");
@@ -353,7 +353,7 @@ async fn small_pops_that_wait_for_the_log_are_counted_and_limited() {
     assert_eq!(pop(&rig.admin, "P", "1", "60000").await.len(), 1);
     let store = &rig.broker.state.store;
     let pool = responses(&rig);
-    store.set_confirm(ConfirmOffsetAdvanceMode::External);
+    store.set_confirm(ConfirmMode::External);
     store.hold_confirm();
     let _others = pool.charge(pool.limit() - 4 * BODY.len());
     let mut peer = slow_peer(&rig).await;

@@ -89,7 +89,7 @@ fn ext<'a>(response: &'a RemotingCommand, key: &str) -> &'a str {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_goes_in_and_comes_out_by_queue_by_id_and_by_key() {
+async fn a_sent_message_is_found_by_queue_by_id_and_by_key() {
     let directory = tempfile::tempdir().unwrap();
     for serialize_type in [SerializeType::Json, SerializeType::RocketMq] {
         let broker = start(config(
@@ -283,7 +283,7 @@ async fn waiting_pulls_end_as_usual_after_many_others_were_answered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiting_pull_is_woken_by_a_message_that_it_wants() {
+async fn a_waiting_pull_is_woken_by_a_matching_message() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start(config(directory.path(), "b", None)).await;
     let client = TestClient::of(&broker);
@@ -613,7 +613,7 @@ async fn a_delayed_message_arrives_when_it_is_due() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn under_sync_flush_an_answer_means_flushed() {
+async fn under_sync_flush_an_acknowledged_message_is_flushed() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start(BrokerConfig {
         flush_disk_type: config::broker::FlushDiskType::SyncFlush,
@@ -670,7 +670,7 @@ async fn many_sends_at_once_are_each_answered_and_each_stored_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_broker_survives_its_restart_and_says_good_bye_before() {
+async fn the_broker_unregisters_at_shutdown_and_keeps_its_state_across_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let names = name_server(directory.path()).await;
     let broker = start(config(directory.path(), "b", Some(&names))).await;
@@ -752,7 +752,7 @@ async fn the_broker_survives_its_restart_and_says_good_bye_before() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_name_server_that_comes_back_is_told_everything_again() {
+async fn a_restarted_name_server_gets_a_full_registration() {
     let directory = tempfile::tempdir().unwrap();
     let names = name_server(directory.path()).await;
     let port = names.address().port();
@@ -795,7 +795,7 @@ async fn a_name_server_that_comes_back_is_told_everything_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_keeps_a_broker_from_starting_is_one_clear_line() {
+async fn a_startup_error_is_reported_in_one_clear_line() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start(config(directory.path(), "b", None)).await;
     let port = broker.state.node.listen_address().port();
@@ -858,7 +858,7 @@ async fn the_fast_port_serves_everything_but_pulls() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_has_left_memory_is_read_from_disk() {
+async fn messages_evicted_from_memory_are_read_from_disk() {
     const MESSAGES: usize = 600;
     let directory = tempfile::tempdir().unwrap();
     let broker = start(config(directory.path(), "b", None)).await;
@@ -970,7 +970,7 @@ async fn probes_say_why_a_broker_is_not_ready() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_advertised_name_is_resolved_to_what_clients_and_ids_carry() {
+async fn the_advertised_name_is_resolved_for_routes_and_message_ids() {
     let directory = tempfile::tempdir().unwrap();
     let named = BrokerConfig {
         advertised_host: "localhost".to_owned(),
@@ -1107,7 +1107,7 @@ async fn order_topics_follow_the_name_servers_table() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_an_answer_says_is_there_the_name_server_knows() {
+async fn a_new_topic_has_a_route_as_soon_as_the_broker_responds() {
     let directory = tempfile::tempdir().unwrap();
     let names = name_server(directory.path()).await;
     let broker = start(config(directory.path(), "b", Some(&names))).await;
@@ -1219,7 +1219,7 @@ async fn probes_and_metrics_are_served_over_http() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_synchronous_master_without_a_slave_says_so() {
+async fn a_synchronous_master_without_a_slave_responds_slave_not_available() {
     let directory = tempfile::tempdir().unwrap();
     let role = config::broker::BrokerRole::SyncMaster;
     let broker = start(BrokerConfig {
@@ -1244,7 +1244,7 @@ async fn a_synchronous_master_without_a_slave_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_priority_is_the_queue_whatever_the_client_chose() {
+async fn the_priority_overrides_the_queue_that_the_client_chose() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start(config(directory.path(), "broker-a", None)).await;
     let client = TestClient::of(&broker);

@@ -173,7 +173,7 @@ async fn rig(clock: &Arc<AdjustableClock>) -> TestBroker {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_popped_message_comes_again_only_if_it_is_not_acknowledged() {
+async fn a_popped_message_is_redelivered_only_if_it_is_not_acknowledged() {
     let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     for n in 0..6 {
@@ -414,7 +414,7 @@ async fn a_message_that_fails_too_often_is_a_dead_letter() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_gets_longer_or_ends_at_once_and_only_the_new_handle_counts() {
+async fn a_lease_can_be_extended_or_ended_and_only_the_new_handle_is_valid() {
     let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     for body in ["a", "b"] {
@@ -501,7 +501,7 @@ async fn messages_of_one_pop_are_acknowledged_together_in_one_record() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_ordered_group_gets_the_next_messages_when_the_last_are_done() {
+async fn an_ordered_group_gets_the_next_messages_after_acknowledging_the_previous_ones() {
     let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     for n in 0..4 {
@@ -592,7 +592,7 @@ async fn many_consumers_share_a_topic_and_none_gets_what_another_has() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reset_moves_a_group_that_pops_and_takes_its_leases() {
+async fn a_reset_moves_a_pop_group_and_cancels_its_leases() {
     let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     for n in 0..4 {
@@ -640,7 +640,7 @@ async fn a_reset_moves_a_group_that_pops_and_takes_its_leases() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_served_is_refused_with_the_code_of_upstream() {
+async fn invalid_pop_requests_are_rejected_with_the_codes_of_upstream() {
     let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     rig.admin.produce("T", 0, "x", "").await;
@@ -687,7 +687,7 @@ async fn what_cannot_be_served_is_refused_with_the_code_of_upstream() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn consumers_can_ask_before_they_pop() {
+async fn notifications_tell_consumers_whether_there_are_messages_to_pop() {
     let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     let asked = |code, more: &[(&str, &str)]| {
@@ -742,7 +742,7 @@ async fn consumers_can_ask_before_they_pop() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_says_which_end_of_the_priorities_is_the_highest() {
+async fn the_order_of_priorities_is_configurable() {
     for (ascending, expected) in [(true, "2"), (false, "0")] {
         let rig = TestBroker::start_with(|config| config.priority_order_asc = ascending).await;
         let topic = [
@@ -889,7 +889,7 @@ async fn a_light_queue_is_popped_with_leases_retries_and_dead_letters_across_res
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_broker_says_who_pops() {
+async fn assignments_follow_the_request_mode_of_the_group() {
     let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     rig.admin.heartbeat(&consumer("c", "G", &["T"])).await;

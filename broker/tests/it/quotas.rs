@@ -293,7 +293,7 @@ async fn limited_sends_delay_no_other_topic_and_only_the_acknowledged_are_stored
 }
 
 #[apply(simulated_test!)]
-async fn a_send_stays_behind_waiting_ones_when_the_quota_is_removed() {
+async fn a_send_does_not_overtake_waiting_ones_when_the_quota_is_removed() {
     let rig = QuotaFixture::start().await;
     rig.limit("T", &[(MessagesIn, 1)]).await;
     let noisy = rig.remoting("noisy");
@@ -440,7 +440,7 @@ async fn grpc_sends_that_are_refused_in_the_queue_are_counted_and_name_their_quo
 }
 
 #[apply(simulated_test!)]
-async fn oneway_sends_that_find_no_room_slow_their_connection_and_none_is_lost() {
+async fn oneway_sends_apply_backpressure_to_their_connection_and_none_is_lost() {
     const LARGE: usize = 900 << 10;
     let rig = QuotaFixture::start().await;
     let noisy = rig.remoting("noisy");

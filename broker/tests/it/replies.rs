@@ -120,7 +120,7 @@ async fn a_reply_finds_the_producer_through_any_master() {
 }
 
 #[apply(simulated_test!)]
-async fn a_reply_is_passed_on_in_the_name_of_its_sender() {
+async fn a_reply_is_forwarded_with_the_identity_of_its_sender() {
     // Also cover a first master that does not authenticate users yet.
     for is_enforcing in [true, false] {
         let directory = tempfile::tempdir().unwrap();

@@ -173,7 +173,7 @@ async fn assert_unanswered(rig: &TestBroker, send_back: &RemotingCommand, reason
 /// Without a response, the Java client would time out, close its connection, and so leave its
 /// group.
 #[apply(simulated_test!)]
-async fn a_member_with_the_java_client_is_told_that_its_send_back_has_failed() {
+async fn a_java_group_member_gets_an_error_response_for_a_failed_send_back() {
     let rig = TestBroker::start().await;
     let send_back = RemotingCommand {
         language: LanguageCode::Java,

@@ -119,7 +119,7 @@ async fn delayed_messages_are_delivered_once_although_only_the_log_survives() {
 }
 
 #[apply(simulated_test!)]
-async fn nothing_of_a_deleted_topic_returns_to_a_new_one() {
+async fn a_recreated_topic_inherits_nothing_from_the_deleted_one() {
     let clock = Arc::new(AdjustableClock::default());
     let start = || TestBroker::builder().clock(Arc::clone(&clock));
     let first = start().start().await;
@@ -190,7 +190,7 @@ async fn offsets_that_another_program_has_written_replace_those_of_the_log() {
 }
 
 #[apply(simulated_test!)]
-async fn a_deletion_counts_although_the_offsets_come_from_another_program() {
+async fn a_deletion_takes_effect_although_the_offsets_come_from_another_program() {
     let first = TestBroker::start().await;
     consume(&first.admin, 5).await;
     first.admin.produce("T", 0, "old", "KEYS\u{1}k\u{2}").await;
@@ -214,7 +214,7 @@ async fn a_deletion_counts_although_the_offsets_come_from_another_program() {
 }
 
 #[apply(simulated_test!)]
-async fn a_record_of_another_format_ends_the_start_before_offsets_are_saved() {
+async fn a_state_record_of_an_unknown_format_fails_the_start_before_offsets_are_saved() {
     assert_start_is_refused(b"\x04", "start the newer version").await;
     assert_start_is_refused(b"\x01", "start with an empty store").await;
 }

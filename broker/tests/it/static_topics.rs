@@ -58,7 +58,7 @@ pub(crate) fn queues_of(broker: &Broker) -> Option<Vec<(i32, i32)>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_name_logical_queues_unless_they_say_otherwise() {
+async fn queue_ids_in_requests_are_logical_by_default() {
     let rig = TestBroker::start().await;
     let client = &rig.admin;
     let state = &rig.broker.state;

@@ -58,7 +58,7 @@ async fn offsets_beyond_an_empty_log_lose_no_message() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_offset_beyond_a_queue_is_not_told_while_the_queue_cannot_be_read() {
+async fn an_offset_beyond_a_queue_is_not_returned_while_the_queue_is_unreadable() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker(small_config(directory.path())).await;
     send(&TestClient::of(&broker), "", b"only").await;
@@ -104,7 +104,7 @@ async fn timer_progress_beyond_an_empty_log_loses_no_message() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn topics_whose_settings_were_lost_are_known_at_the_start() {
+async fn topics_whose_settings_were_lost_are_detected_at_the_start() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker(small_config(directory.path())).await;
     send(&TestClient::of(&broker), "", b"a").await;
@@ -119,7 +119,7 @@ async fn topics_whose_settings_were_lost_are_known_at_the_start() {
 /// A consumer keeps its offset in memory while its master restarts without the messages that it had
 /// read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_running_consumer_gets_what_came_after_the_log_was_lost() {
+async fn a_running_consumer_gets_the_messages_sent_after_the_log_was_lost() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker(small_config(directory.path())).await;
     let client = TestClient::of(&broker);
@@ -154,7 +154,7 @@ async fn a_running_consumer_gets_what_came_after_the_log_was_lost() {
 
 /// The log was replaced by an older copy, or lost its end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn offsets_beyond_shorter_queues_go_on_at_their_end() {
+async fn offsets_beyond_shortened_queues_continue_at_their_end() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker(small_config(directory.path())).await;
     let client = TestClient::of(&broker);

@@ -573,17 +573,17 @@ async fn check_remoting(kind: AccessControl) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_remoting_request_of_an_account_reaches_another_tenant() {
+async fn remoting_requests_of_an_account_cannot_reach_another_tenant() {
     check_remoting(AccessControl::Accounts).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_remoting_request_of_a_user_reaches_another_tenant() {
+async fn remoting_requests_of_a_user_cannot_reach_another_tenant() {
     check_remoting(AccessControl::Users).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tenant_reads_and_returns_its_own_messages_wherever_they_are_stored() {
+async fn a_tenant_can_view_and_send_back_its_own_messages_in_any_topic() {
     for kind in [AccessControl::Accounts, AccessControl::Users] {
         let rig = TenantBroker::start(kind, |_| {}).await;
         for bytes in rig.owners_records() {
@@ -635,7 +635,7 @@ async fn a_tenant_reads_and_returns_its_own_messages_wherever_they_are_stored() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_producers_with_a_permission_for_its_topic_are_asked_about_a_transaction() {
+async fn transaction_checks_go_only_to_producers_with_permission_for_the_topic() {
     for kind in [AccessControl::Accounts, AccessControl::Users] {
         let rig = TenantBroker::start(kind, |config| {
             (
@@ -659,7 +659,7 @@ async fn only_producers_with_a_permission_for_its_topic_are_asked_about_a_transa
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn light_queues_and_replies_need_the_permissions_of_a_send() {
+async fn light_queues_and_replies_require_send_permission() {
     for kind in [AccessControl::Accounts, AccessControl::Users] {
         let rig =
             TenantBroker::start(kind, |config| config.store_reply_message_enable = true).await;
@@ -707,7 +707,7 @@ async fn light_queues_and_replies_need_the_permissions_of_a_send() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_super_users_read_the_topics_in_which_messages_of_other_topics_wait() {
+async fn only_super_users_read_system_topics_that_hold_other_topics_messages() {
     for kind in [AccessControl::Accounts, AccessControl::Users] {
         let rig = TenantBroker::start_granting(kind, &INTERNAL_TOPICS, |_| {}).await;
         let neighbour = SigningClient::new(&rig.broker, NEIGHBOUR);

@@ -177,7 +177,7 @@ fn acl_as_answered() -> AclInfo {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slave_has_the_users_of_its_master_and_passes_changes_on() {
+async fn a_slave_replicates_users_and_forwards_changes_to_its_master() {
     let directory = tempfile::tempdir().unwrap();
     let dir: &Path = directory.path();
     let first = start_broker(secured(master(dir, "ASYNC_MASTER"))).await;
@@ -202,7 +202,7 @@ async fn a_slave_has_the_users_of_its_master_and_passes_changes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_promoted_slave_has_the_revocation_that_it_has_not_asked_for_yet() {
+async fn a_promoted_slave_applies_revocations_made_since_its_last_sync() {
     let directory = tempfile::tempdir().unwrap();
     let dir: &Path = directory.path();
     let first = start_broker(secured(master(dir, "SYNC_MASTER"))).await;
@@ -247,7 +247,7 @@ async fn a_promoted_slave_has_the_revocation_that_it_has_not_asked_for_yet() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn users_in_the_log_stay_readable_while_the_password_of_the_brokers_changes() {
+async fn users_in_the_log_stay_readable_during_broker_password_rotation() {
     let directory = tempfile::tempdir().unwrap();
     let account = |n: u8| RedactedString(format!(r#"{{"accessKey":"b{n}","secretKey":"s{n}"}}"#));
     let start = |own, other: Option<u8>| {
@@ -394,7 +394,7 @@ async fn only_a_super_user_changes_keys_that_need_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn users_are_checked_if_the_switch_for_accounts_is_left_over() {
+async fn users_are_authenticated_even_if_acl_enable_is_still_set() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker(BrokerConfig {
         acl_enable: true,
@@ -414,7 +414,7 @@ async fn users_are_checked_if_the_switch_for_accounts_is_left_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_permissions_of_accounts_are_not_dropped_for_users_without_any() {
+async fn startup_fails_if_accounts_exist_but_user_authorization_is_disabled() {
     let directory = tempfile::tempdir().unwrap();
     let config = BrokerConfig {
         acl_enable: true,
@@ -490,7 +490,7 @@ pub(crate) async fn add_user(broker: &Broker, name: &str, allowed: &[(&str, &str
 }
 
 #[apply(simulated_test!)]
-async fn failed_sign_ins_are_slowed_down_and_others_from_the_same_address_are_not() {
+async fn failed_logins_are_throttled_without_affecting_others_at_the_same_address() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker(secured(small_config(directory.path()))).await;
     let ask = || RemotingCommand::request(code::GET_BROKER_CONFIG);
@@ -529,7 +529,7 @@ async fn failed_sign_ins_are_slowed_down_and_others_from_the_same_address_are_no
 }
 
 #[apply(simulated_test!)]
-async fn a_group_leads_to_lite_topics_only_with_a_permission_for_their_parent() {
+async fn access_to_lite_topics_through_a_group_requires_permission_for_their_parent() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker(secured(small_config(directory.path()))).await;
     let root = client(&broker, "root", "first");
@@ -583,7 +583,7 @@ async fn only_a_super_user_writes_the_queues_of_other_broker_groups() {
 }
 
 #[apply(simulated_test!)]
-async fn while_access_control_is_turned_on_only_a_broker_names_the_address_of_a_client() {
+async fn only_brokers_may_forward_a_client_address_while_access_control_is_being_enabled() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker(BrokerConfig {
         authentication_enabled: false,

@@ -138,7 +138,7 @@ async fn clients_leave_descriptors_for_the_store_other_servers_and_probes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn silent_connections_to_one_port_keep_out_neither_clients_nor_files() {
+async fn idle_connections_to_one_port_do_not_exhaust_file_descriptors() {
     let broker = LimitedBroker::start("-n");
     broker.create_topic(4).await;
 

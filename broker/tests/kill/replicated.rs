@@ -59,7 +59,7 @@ impl TestBroker {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_that_a_synchronous_master_acknowledged_is_lost_whoever_is_killed() {
+async fn a_synchronous_group_loses_no_acknowledged_message_whichever_member_is_killed() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
     let mut master = TestBroker::new(
@@ -117,8 +117,7 @@ async fn nothing_that_a_synchronous_master_acknowledged_is_lost_whoever_is_kille
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_an_asynchronous_slave_lacks_is_the_end_of_the_log_and_comes_when_the_master_is_back()
-{
+async fn an_asynchronous_slave_lacks_only_the_log_tail_and_catches_up_when_the_master_returns() {
     let mut rng = seeded_rng();
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;

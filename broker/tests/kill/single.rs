@@ -55,7 +55,7 @@ async fn storm(flush: &str) {
 
 /// An auto-created topic is as durable as the message that created it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_topic_that_an_acknowledged_send_made_is_there_after_a_kill() {
+async fn a_topic_auto_created_by_an_acknowledged_send_survives_a_kill() {
     for round in 0..ROUNDS {
         let dir = tempfile::tempdir().unwrap();
         let (conf, address) = conf_in(dir.path(), "ASYNC_FLUSH");
@@ -121,7 +121,7 @@ async fn delayed_messages_that_were_acknowledged_arrive_across_kills() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_files_have_all_confirmed_changes_after_a_stop_or_an_export() {
+async fn metadata_files_have_all_confirmed_changes_after_a_stop_or_an_export() {
     let dir = tempfile::tempdir().unwrap();
     let (conf, address) = conf_in(dir.path(), "ASYNC_FLUSH");
     let files = ["topics.json", "subscriptionGroup.json"]

@@ -48,7 +48,7 @@ fn a_seed_of_a_cluster_replays_exactly() {
 }
 
 #[test]
-fn a_copy_with_a_smaller_disk_makes_room_and_keeps_waiting_messages() {
+fn a_replica_with_a_smaller_disk_frees_space_but_keeps_delayed_messages() {
     run_seeds(selected_seeds(0..2), retention::run);
 }
 

@@ -94,7 +94,7 @@ fn an_isolated_master_acknowledges_only_what_its_mode_may_lose() {
 }
 
 #[test]
-fn a_slave_is_not_elected_with_a_part_of_its_copy() {
+fn a_slave_with_a_partial_copy_is_not_elected() {
     run_seeds(selected_seeds(0..1), |seed| {
         let modes = [Mode::FailoverPreferred, Mode::FailoverRequired];
         repeat_episode(seed, &modes, |generator| generator.interrupted_refill());
@@ -102,7 +102,7 @@ fn a_slave_is_not_elected_with_a_part_of_its_copy() {
 }
 
 #[test]
-fn a_slave_joins_the_in_sync_set_with_all_that_is_confirmed() {
+fn a_slave_joins_the_in_sync_set_only_with_all_confirmed_messages() {
     run_seeds(selected_seeds(0..1), |seed| {
         let modes = [Mode::FailoverPreferred];
         repeat_episode(seed, &modes, |generator| generator.interrupted_join());
@@ -110,7 +110,7 @@ fn a_slave_joins_the_in_sync_set_with_all_that_is_confirmed() {
 }
 
 #[test]
-fn members_with_incomplete_logs_elect_none_of_them() {
+fn members_with_incomplete_logs_elect_no_master() {
     run_seeds(selected_seeds(0..1), |seed| {
         let modes = [Mode::DLedger, Mode::DLedger, Mode::FailoverRequired];
         repeat_episode(seed, &modes, |generator| {
@@ -201,7 +201,7 @@ fn a_synchronous_master_confirms_no_change_while_its_slave_is_silent() {
 
 /// `mqadmin -c` also sends the change to slaves, which learn of a new master up to a second late.
 #[test]
-fn a_slave_that_starts_before_its_master_forwards_a_change_of_a_user() {
+fn a_slave_that_starts_before_its_master_forwards_user_changes() {
     run_seeds(selected_seeds(0..1), |seed| {
         let (mut history, master, slave) = start(Mode::FixedAsync, seed);
         for fault in [
@@ -303,7 +303,7 @@ fn an_empty_member_sends_no_message_group_to_a_wrong_queue() {
 }
 
 #[test]
-fn a_master_whose_clock_is_behind_repeats_no_timer_message() {
+fn a_master_whose_clock_is_behind_does_not_redeliver_timer_messages() {
     run_seeds(selected_seeds(0..2), |seed| {
         let (mut history, master, slave) = start(Mode::DLedger, seed);
         repeat(
@@ -366,7 +366,7 @@ fn a_synchronous_master_confirms_no_commit_without_its_slave() {
 }
 
 #[test]
-fn a_decision_is_confirmed_over_both_protocols_only_when_it_has_its_copies() {
+fn a_transaction_decision_is_confirmed_only_once_replicated_over_both_protocols() {
     run_seeds(selected_seeds(0..12), |seed| {
         let mode = [Mode::FixedSync, Mode::FailoverRequired, Mode::DLedger][seed as usize % 3];
         let commits = seed % 2 == 0;
@@ -448,7 +448,7 @@ fn a_synchronous_master_waits_for_its_slave_when_a_half_message_is_resumed() {
 }
 
 #[test]
-fn a_slave_with_a_fixed_role_refuses_a_reset_and_names_its_master() {
+fn a_fixed_role_slave_rejects_an_offset_reset_and_names_its_master() {
     run_seeds(selected_seeds(0..1), |seed| {
         let (mut history, master, slave) = start(Mode::FixedAsync, seed);
         let admin = history.workload.clients.admin.clone();
@@ -481,7 +481,7 @@ fn a_planned_change_loses_nothing_while_an_asynchronous_slave_is_down() {
 }
 
 #[test]
-fn a_follower_that_stops_does_not_stay_for_a_former_leader() {
+fn a_stopping_follower_does_not_wait_for_a_former_leader() {
     run_seeds(selected_seeds(0..1), |seed| {
         let (mut history, master, slave) = start(Mode::DLedger, seed);
         let third = third_member(master, slave);
@@ -568,7 +568,7 @@ fn a_change_at_a_paused_master_reaches_all_members_or_none() {
 /// The other group lacks the topic of the second message, so the slave's progress stops before that
 /// message.
 #[test]
-fn what_an_acting_slave_has_sent_of_a_batch_is_not_sent_again() {
+fn an_acting_slaves_partly_delivered_batch_causes_no_duplicates() {
     run_seeds(selected_seeds(0..3), |seed| {
         use Fault::{EmptyVolume, IdleMs, Kill, Pause, Recover};
         let topology = Topology {
@@ -766,7 +766,7 @@ fn start_with_diverged_slave(replicas: u8, seed: u64) -> (History, ServerId, Ser
 }
 
 #[test]
-fn a_group_without_the_controller_goes_on_after_a_pause_of_its_master() {
+fn a_group_without_the_controller_resumes_after_its_master_was_paused() {
     run_seeds(selected_seeds(0..1), |seed| {
         let (mut history, master, _) = start(Mode::FailoverPreferred, seed);
         for fault in [
@@ -924,7 +924,7 @@ fn a_route_keeps_its_master_until_the_successor_has_registered() {
 
 /// The successor may have different metadata, for which the change is not a no-op.
 #[test]
-fn an_isolated_master_confirms_no_change_that_it_finds_unnecessary() {
+fn an_isolated_master_does_not_confirm_a_no_op_metadata_change() {
     run_seeds(selected_seeds(0..10), |seed| {
         let topology = Topology {
             authenticates: true,
@@ -1032,7 +1032,7 @@ fn the_only_complete_log_is_copied_from_a_full_disk() {
 }
 
 #[test]
-fn a_person_can_give_up_a_log_that_cannot_be_copied_from_a_full_disk() {
+fn an_administrator_can_abandon_a_log_that_cannot_be_copied_from_a_full_disk() {
     run_seeds(selected_seeds(0..1), |seed| {
         use Fault::*;
         let topology = Topology {
@@ -1114,7 +1114,7 @@ fn a_master_that_reaches_the_controller_but_cannot_register_hands_over() {
 }
 
 #[test]
-fn a_master_that_knows_of_its_isolation_takes_no_offsets() {
+fn a_master_that_knows_it_is_isolated_rejects_offset_commits() {
     run_seeds(selected_seeds(0..1), |seed| {
         let (mut history, master, slave) = start(Mode::FailoverPreferred, seed);
         let others = [history.cluster.topology.name_servers(), vec![slave]].concat();
@@ -1129,7 +1129,7 @@ fn a_master_that_knows_of_its_isolation_takes_no_offsets() {
 
 /// A random history does not prove this, because an application may give up before its checks.
 #[test]
-fn every_application_outlives_its_master() {
+fn every_application_survives_the_loss_of_its_master() {
     run_seeds(selected_seeds(0..3), |seed| {
         let mode = [Mode::DLedger, Mode::FailoverPreferred, Mode::FixedSync][seed as usize % 3];
         let (mut history, master, _) = start(mode, seed);
@@ -1142,7 +1142,7 @@ fn every_application_outlives_its_master() {
 }
 
 #[test]
-fn a_deletion_that_a_power_cut_takes_back_leaves_the_messages_on_all_members() {
+fn a_topic_deletion_undone_by_a_power_cut_leaves_the_messages_on_all_members() {
     run_seeds(selected_seeds(0..16), |seed| {
         const NAME: &str = "name-deleted";
         let modes = [Mode::FixedSync, Mode::FailoverRequired, Mode::DLedger];

@@ -28,7 +28,7 @@ const PAGE_SIZE: usize = 2_000;
 const HEDGING_DELAY: Duration = Duration::from_millis(500);
 
 /// A table that brokers of 5.4 and later return in pages.
-pub(crate) struct PagedMetadataTableSpec {
+pub(crate) struct PagedTableSpec {
     pub(crate) request_code: i32,
     pub(crate) description: &'static str,
     pub(crate) start_index_header_key: &'static str,
@@ -236,7 +236,7 @@ impl AdminClient {
     pub(crate) async fn fetch_paged_table<B: DeserializeOwned, T>(
         &self,
         broker: &str,
-        spec: &PagedMetadataTableSpec,
+        spec: &PagedTableSpec,
         known_version: Option<DataVersion>,
         mut split_page: impl FnMut(B) -> (DataVersion, BTreeMap<String, T>),
     ) -> Result<Option<(DataVersion, BTreeMap<String, T>)>> {

@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_checked_is_not_called_consumed() {
+    fn an_unverifiable_outcome_is_not_reported_as_consumed() {
         let done = [("T", 6, 6), (RETRIES, 6, 6)];
         assert_eq!(state_of("T", None, &done, &[], false), Committed);
         assert_eq!(state_of("T", None, &done, &[RETRIES], false), Committed);

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn only_topics_of_users_count() {
+    fn system_and_auto_created_topics_are_not_user_topics() {
         let system = BTreeSet::from(["broker-0".to_owned()]);
         for (name, expected) in [
             ("orders", true),

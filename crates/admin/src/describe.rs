@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures::future::{join, join_all, join3};
 use protocol::body::*;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
-use protocol::lite::LiteConsumerGroupAttributes;
+use protocol::lite::LiteGroupAttributes;
 use protocol::message::property;
 use protocol::version_name;
 use serde::Serialize;
@@ -33,7 +33,7 @@ const SAMPLED_MESSAGES: i32 = 32;
 
 /// What the masters report about a consumer group. The maps are keyed by broker name.
 #[derive(Debug, Default)]
-pub struct ConsumerGroupBrokerReports {
+pub struct ConsumerGroupSnapshot {
     /// The addresses of all masters.
     pub master_address_by_broker: BTreeMap<String, String>,
     /// The progress in all queues.
@@ -115,7 +115,7 @@ impl ConnectedConsumerRow {
     }
 }
 
-impl ConsumerGroupBrokerReports {
+impl ConsumerGroupSnapshot {
     /// Queries the members, samples the tags of the newest messages, and diagnoses the group.
     /// Returns `None` if no broker has the group.
     ///
@@ -219,7 +219,7 @@ impl ConsumerGroupBrokerReports {
         let attributes = self
             .config_by_broker
             .values()
-            .find_map(|config| LiteConsumerGroupAttributes::of(&config.attributes))?;
+            .find_map(|config| LiteGroupAttributes::of(&config.attributes))?;
         LiteTopicLagSummary::of(attributes.parent_topic, &self.stats)
     }
 
@@ -323,9 +323,9 @@ impl AdminClient {
         group: &str,
         history: &mut ConsumerGroupHistory,
     ) -> Result<Option<ConsumerGroupDescription>> {
-        let mut snapshot = ConsumerGroupBrokerReports {
+        let mut snapshot = ConsumerGroupSnapshot {
             master_address_by_broker: self.masters(None).await?,
-            ..ConsumerGroupBrokerReports::default()
+            ..ConsumerGroupSnapshot::default()
         };
 
         let requests = snapshot.master_address_by_broker.values().map(|address| {

@@ -651,7 +651,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_that_waits_for_a_slow_member_is_not_the_diagnosis() {
+    fn a_blocked_queue_is_only_a_note_if_the_member_is_slow() {
         let mut info = member(&[0], "*");
         for queue in info.mq_table.values_mut() {
             (queue.cached_msg_count, queue.last_consume_timestamp) = (3, NOW - 90_000);
@@ -676,7 +676,7 @@ mod tests {
     }
 
     #[test]
-    fn who_reads_what() {
+    fn unassigned_queues_and_idle_members_are_reported() {
         let queues = [queue(0, 5, None), queue(1, 0, None)];
         assert_eq!(reasons(&[], &queues), ["noMember"]);
         assert!(reasons(&[("c1", Some(ConsumerRunningInfo::default()))], &queues).is_empty());
@@ -695,7 +695,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_broker_is_a_reason() {
+    fn an_unresponsive_broker_is_reported() {
         let evidence = ConsumerDiagnosisInput {
             now_ms: NOW,
             trend: ConsumerGroupTrend::default(),
@@ -728,7 +728,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_cannot_continue() {
+    fn a_stuck_member_is_reported() {
         let with = |ordered: bool, change: &dyn Fn(&mut ProcessQueueInfo)| {
             let mut info = member(&[0], "*");
             info.mq_table.values_mut().for_each(change);
@@ -768,7 +768,7 @@ mod tests {
     }
 
     #[test]
-    fn tags_that_nobody_sends() {
+    fn subscribed_tags_that_match_no_message_are_reported() {
         let wants = |tag: &str| {
             let subscription = SubscriptionData {
                 topic: "T".to_owned(),

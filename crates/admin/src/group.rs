@@ -6,10 +6,10 @@ use protocol::body::*;
 use protocol::header::*;
 use protocol::{RemotingCommand, request_code, response_code};
 
-use crate::client::{AdminClient, PagedMetadataTableSpec, request};
+use crate::client::{AdminClient, PagedTableSpec, request};
 use crate::error::Result;
 
-const GROUPS: PagedMetadataTableSpec = PagedMetadataTableSpec {
+const GROUPS: PagedTableSpec = PagedTableSpec {
     request_code: request_code::GET_ALL_SUBSCRIPTIONGROUP_CONFIG,
     description: "the consumer groups",
     start_index_header_key: "groupSeq",

@@ -47,9 +47,7 @@ mod users;
 pub use self::broker::ReportedServerConfig;
 pub use self::client::AdminClient;
 pub use self::consumption::{MessageConsumption, MessageConsumptionState, MessageCopyLocation};
-pub use self::describe::{
-    ConnectedConsumerRow, ConsumerGroupBrokerReports, ConsumerGroupDescription,
-};
+pub use self::describe::{ConnectedConsumerRow, ConsumerGroupDescription, ConsumerGroupSnapshot};
 pub use self::diagnosis::{ConsumerDiagnosisFinding, ConsumerDiagnosisSeverity, DIAGNOSIS_TEXTS};
 pub use self::error::{AdminError, Result, UnresponsiveBrokers};
 pub use self::lite::{LiteTopicLagSummary, merge_lite_lag};

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_end_although_the_total_is_never_reached_or_the_table_never_rests() {
+    fn paging_ends_if_the_total_is_never_reached_or_the_table_keeps_changing() {
         let mut pages = MetadataPageAssembler::default();
         assert_eq!(
             pages.add(page(1, &["a"], Some(3))),

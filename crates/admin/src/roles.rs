@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slave_is_behind_by_what_its_master_has_more() {
+    fn the_lag_of_a_slave_is_the_difference_of_the_log_ends() {
         let table: ClusterInfo = serde_json::from_str(
             r#"{"brokerAddrTable": {"b": {"brokerName": "b", "cluster": "c", "brokerAddrs": {"0": "m:1", "1": "s:1", "2": "t:1"}}}, "clusterAddrTable": {"c": ["b"]}}"#,
         )
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn members_say_what_they_are_and_the_leader_how_far_they_are() {
+    fn dledger_members_report_their_roles_and_the_leader_their_lag() {
         use protocol::body::DLedgerMember;
 
         let says = |id: &str, state: DLedgerState, term: i64, lags: &[(&str, i64)]| {

@@ -8,10 +8,10 @@ use protocol::constants::ORDER_TOPIC_CONFIG;
 use protocol::header::*;
 use protocol::{RemotingCommand, request_code, response_code};
 
-use crate::client::{AdminClient, PagedMetadataTableSpec, request};
+use crate::client::{AdminClient, PagedTableSpec, request};
 use crate::error::Result;
 
-const TOPICS: PagedMetadataTableSpec = PagedMetadataTableSpec {
+const TOPICS: PagedTableSpec = PagedTableSpec {
     request_code: request_code::GET_ALL_TOPIC_CONFIG,
     description: "the topics",
     start_index_header_key: "topicSeq",

@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn retries_count_apart_and_relative_to_what_is_consumed() {
+    fn retries_are_measured_separately_and_relative_to_consumption() {
         let retrying = |rate: i64| {
             let at = |s| {
                 let all = 100 * s;

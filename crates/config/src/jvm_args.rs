@@ -25,7 +25,7 @@ pub enum CommandLineError {
 
 /// The arguments for the program's own options, and warnings for the user.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct ParsedJavaLauncherArgs {
+pub struct LauncherArgs {
     /// The program's name and its options.
     pub args: Vec<OsString>,
     /// A sentence for each argument without effect.
@@ -43,7 +43,7 @@ pub struct ParsedJavaLauncherArgs {
     pub proxy_mode: Option<String>,
 }
 
-impl ParsedJavaLauncherArgs {
+impl LauncherArgs {
     /// Checks that the command line names either no start script, or one of `allowed_scripts`.
     ///
     /// # Errors
@@ -146,13 +146,13 @@ const JVM_OPTIONS_WITH_VALUE: &[&str] = &["-cp", "-classpath"];
 pub fn read(
     words: impl IntoIterator<Item = OsString>,
     variable: impl Fn(&str) -> Option<String>,
-) -> Result<ParsedJavaLauncherArgs, CommandLineError> {
+) -> Result<LauncherArgs, CommandLineError> {
     let (mut properties, warnings) = JvmSystemProperties::from_environment(&variable)?;
     properties.default_directories(&variable);
-    let mut line = ParsedJavaLauncherArgs {
+    let mut line = LauncherArgs {
         properties,
         warnings,
-        ..ParsedJavaLauncherArgs::default()
+        ..LauncherArgs::default()
     };
 
     // Find the start script, which may have an alias or be wrapped in a shell command.
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn start_lines_of_upstream_lose_what_has_no_effect() {
+    fn arguments_without_effect_are_dropped_from_upstream_command_lines() {
         const FILE: &[&str] = &["-c", "b.conf"];
         const BOTH: &[&str] = &["-n", "a:9876;b:9876", "-c", "b.conf"];
         for (line, kept, warned) in [
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn options_go_on_as_they_are_known_or_not() {
+    fn known_and_unknown_options_are_passed_on() {
         let words = [
             "-p",
             "-m",
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_that_no_shell_has_seen() {
+    fn paths_are_expanded_without_a_shell() {
         for (written, read) in [
             ("file:///etc/broker.conf", "/etc/broker.conf"),
             ("~/broker.conf", "/home/rocketmq/broker.conf"),

@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_not_ignored() {
+    fn a_malformed_listener_is_rejected() {
         for text in [
             "9878",
             "name=a",

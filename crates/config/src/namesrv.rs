@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_that_upstream_cannot_read_leaves_the_default_as_there() {
+    fn an_invalid_number_falls_back_to_the_default_as_upstream() {
         let (config, warnings) = load("scanNotActiveBrokerInterval=5s # quick", &[]).unwrap();
         assert_eq!(config.scan_not_active_broker_interval, 5_000);
         assert_eq!(warnings.len(), 1);
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn updates_are_all_or_nothing_and_keep_off_the_black_list() {
+    fn updates_are_atomic_and_respect_the_blacklist() {
         let config = NamesrvConfig {
             config_black_list: "orderMessageEnable;x".to_owned(),
             ..Default::default()
@@ -581,7 +581,7 @@ mod tests {
 
     /// If this fails after a change of the keys, run `mqnamesrv --keys > docs/namesrv-keys.md`.
     #[test]
-    fn the_page_of_keys_is_true() {
+    fn the_generated_key_table_is_current() {
         let path = Path::new("../../docs/namesrv-keys.md");
         assert_eq!(
             std::fs::read_to_string(path).unwrap(),

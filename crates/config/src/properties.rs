@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_of_equal_keys_counts() {
+    fn the_last_value_of_a_duplicate_key_wins() {
         assert_eq!(
             pairs("a=1\nb=2\na=3"),
             vec![pair("b", "2", 2), pair("a", "3", 3)]

@@ -12,11 +12,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use protocol::controller::{
-    BrokerGroupFailoverStatus, ControllerBrokerGroupState, ElectionReason, MasterElectionRecord,
+    BrokerGroupFailoverStatus, BrokerGroupState, ElectionReason, MasterElectionRecord,
     ReplicaActivityInEpoch, ReplicaHeartbeat, ReplicaHeartbeatResponse, ReplicaId, ReplicaLiveness,
 };
 
-use crate::table::{BrokerGroupStateCompareAndSet, BrokerGroupStateTable};
+use crate::table::{BrokerGroupStateTable, GroupStateChange};
 use crate::{MAX_GROUPS, MAX_MEMBERS};
 
 /// A requested switchover that has not begun within this time is dropped.
@@ -125,7 +125,7 @@ pub enum MasterPromotionOutcome {
     /// This member is the master, or will be elected by the next heartbeats.
     Awaited(ReplicaId),
     /// The election is forced, with this estimated loss. The caller must commit the change.
-    Forced(Box<BrokerGroupStateCompareAndSet>, ForcedElectionLostBytes),
+    Forced(Box<GroupStateChange>, ForcedElectionLostBytes),
 }
 
 #[derive(Clone, Debug)]
@@ -157,7 +157,7 @@ struct PendingMasterSwitchover {
 }
 
 #[derive(Clone, Debug, Default)]
-struct BrokerGroupHeartbeatSessions {
+struct GroupSessions {
     replicas: BTreeMap<ReplicaId, ReplicaHeartbeatSession>,
     switchover: Option<PendingMasterSwitchover>,
 }
@@ -167,7 +167,7 @@ struct BrokerGroupHeartbeatSessions {
 #[derive(Clone, Debug)]
 pub struct Controller {
     controller_leader_since: Duration,
-    broker_groups: BTreeMap<String, BrokerGroupHeartbeatSessions>,
+    broker_groups: BTreeMap<String, GroupSessions>,
 }
 
 impl Controller {
@@ -262,9 +262,8 @@ impl Controller {
         now: Duration,
     ) -> Result<(), HeartbeatRejectionReason> {
         if !self.broker_groups.contains_key(broker_name) && self.broker_groups.len() >= MAX_GROUPS {
-            let is_active = |group: &BrokerGroupHeartbeatSessions| {
-                group.replicas.values().any(|member| member.is_alive(now))
-            };
+            let is_active =
+                |group: &GroupSessions| group.replicas.values().any(|member| member.is_alive(now));
             self.broker_groups
                 .retain(|name, group| table.get(name).is_some() || is_active(group));
         }
@@ -291,7 +290,7 @@ impl Controller {
         group: &'a str,
         now: Duration,
     ) -> BrokerGroupElectionView<'a> {
-        static NO_SESSIONS: BrokerGroupHeartbeatSessions = BrokerGroupHeartbeatSessions {
+        static NO_SESSIONS: GroupSessions = GroupSessions {
             replicas: BTreeMap::new(),
             switchover: None,
         };
@@ -312,7 +311,7 @@ impl Controller {
         group: &str,
         now: Duration,
         now_ms: i64,
-    ) -> Option<BrokerGroupStateCompareAndSet> {
+    ) -> Option<GroupStateChange> {
         let view = self.view(table, group, now);
         let next = match view.winner() {
             Some((winner, reason)) => view.elect(winner, reason, now_ms),
@@ -473,7 +472,7 @@ impl Controller {
         group: &str,
         members: &[ReplicaId],
         now: Duration,
-    ) -> Result<BrokerGroupStateCompareAndSet, ControllerAdminError> {
+    ) -> Result<GroupStateChange, ControllerAdminError> {
         let view = self.view(table, group, now);
         let unknown_group = || ControllerAdminError::UnknownGroup(group.to_owned());
         let mut next = view.committed_state.ok_or_else(unknown_group)?.clone();
@@ -493,7 +492,7 @@ impl Controller {
 
 /// Checks that a group's committed state and all of its sessions belong to `cluster`.
 fn check_cluster(
-    row: Option<&ControllerBrokerGroupState>,
+    row: Option<&BrokerGroupState>,
     members: &BTreeMap<ReplicaId, ReplicaHeartbeatSession>,
     cluster: &str,
 ) -> Result<(), HeartbeatRejectionReason> {
@@ -534,15 +533,15 @@ fn check_limits(report: &ReplicaHeartbeat) -> Result<(), HeartbeatRejectionReaso
 }
 
 /// Whether the member has every message that the group has confirmed.
-fn is_eligible(row: &ControllerBrokerGroupState, report: &ReplicaHeartbeat) -> bool {
+fn is_eligible(row: &BrokerGroupState, report: &ReplicaHeartbeat) -> bool {
     row.in_sync.contains(&report.id) && report.is_trusted && report.log_id == Some(row.log_id)
 }
 
 /// A read-only view of one group's committed state and sessions at one instant.
 struct BrokerGroupElectionView<'a> {
     broker_name: &'a str,
-    committed_state: Option<&'a ControllerBrokerGroupState>,
-    sessions: &'a BrokerGroupHeartbeatSessions,
+    committed_state: Option<&'a BrokerGroupState>,
+    sessions: &'a GroupSessions,
     controller_leader_since: Duration,
     now: Duration,
 }
@@ -558,7 +557,7 @@ impl<'a> BrokerGroupElectionView<'a> {
 
     /// The committed state, unless a live member has seen a newer one. That happens when the name
     /// servers were restored from old volumes.
-    fn row(&self) -> Option<&'a ControllerBrokerGroupState> {
+    fn row(&self) -> Option<&'a BrokerGroupState> {
         self.committed_state.filter(|row| {
             !self.alive().any(|report| {
                 report.log_id == Some(row.log_id)
@@ -568,13 +567,13 @@ impl<'a> BrokerGroupElectionView<'a> {
     }
 
     /// The last heartbeat of the master in `row`, if that master is running and has not resigned.
-    fn master(&self, row: &ControllerBrokerGroupState) -> Option<&'a ReplicaHeartbeat> {
+    fn master(&self, row: &BrokerGroupState) -> Option<&'a ReplicaHeartbeat> {
         let report = self.alive().find(|report| report.id == row.master)?;
         self.vacancy(row).is_none().then_some(report)
     }
 
     /// Returns the reason if the master is known to have stopped serving in this epoch.
-    fn vacancy(&self, row: &ControllerBrokerGroupState) -> Option<ElectionReason> {
+    fn vacancy(&self, row: &BrokerGroupState) -> Option<ElectionReason> {
         let report = &self.sessions.replicas.get(&row.master)?.last_heartbeat;
         if report.session != row.master_session {
             return Some(ElectionReason::MasterRestarted);
@@ -597,7 +596,7 @@ impl<'a> BrokerGroupElectionView<'a> {
         })
     }
 
-    fn master_silence(&self, row: &ControllerBrokerGroupState) -> Duration {
+    fn master_silence(&self, row: &BrokerGroupState) -> Duration {
         let master = self.sessions.replicas.get(&row.master);
         let heard_at = master.map_or(self.controller_leader_since, |master| {
             master.last_heartbeat_at
@@ -606,7 +605,7 @@ impl<'a> BrokerGroupElectionView<'a> {
     }
 
     /// Whether both this slave and the controller have lost the master.
-    fn has_lost_master(&self, row: &ControllerBrokerGroupState, slave: &ReplicaHeartbeat) -> bool {
+    fn has_lost_master(&self, row: &BrokerGroupState, slave: &ReplicaHeartbeat) -> bool {
         let master = self.sessions.replicas.get(&row.master);
         let is_silent = self.master_silence(row) >= row.election_timeout.duration();
         let is_closed = master.is_some_and(|master| master.connection_id.is_none());
@@ -618,7 +617,7 @@ impl<'a> BrokerGroupElectionView<'a> {
             }
     }
 
-    fn requested_successor(&self, row: &ControllerBrokerGroupState) -> Option<ReplicaId> {
+    fn requested_successor(&self, row: &BrokerGroupState) -> Option<ReplicaId> {
         let is_current =
             |r: &PendingMasterSwitchover| r.master_epoch == row.epoch && self.now < r.deadline;
         Some(self.sessions.switchover.filter(is_current)?.successor)
@@ -707,7 +706,7 @@ impl<'a> BrokerGroupElectionView<'a> {
         winner: &ReplicaHeartbeat,
         reason: ElectionReason,
         now_ms: i64,
-    ) -> ControllerBrokerGroupState {
+    ) -> BrokerGroupState {
         let reports = || {
             self.sessions
                 .replicas
@@ -743,7 +742,7 @@ impl<'a> BrokerGroupElectionView<'a> {
             .unwrap_or_default();
         members.extend(self.alive().map(|r| (r.id, r.addresses.clone())));
 
-        ControllerBrokerGroupState {
+        BrokerGroupState {
             cluster: winner.cluster.clone(),
             broker_name: self.broker_name.to_owned(),
             version: highest_version + 1,
@@ -765,7 +764,7 @@ impl<'a> BrokerGroupElectionView<'a> {
 
     /// Returns the next version of `row`, with the current members and the master's proposed
     /// in-sync set, or `None` if there is nothing to commit.
-    fn update(&self, row: &ControllerBrokerGroupState) -> Option<ControllerBrokerGroupState> {
+    fn update(&self, row: &BrokerGroupState) -> Option<BrokerGroupState> {
         let mut next = row.clone();
         next.members
             .extend(self.alive().map(|r| (r.id, r.addresses.clone())));
@@ -791,7 +790,7 @@ impl<'a> BrokerGroupElectionView<'a> {
 
         // A proposal always gets a new version, even if nothing changes: that is how the master
         // learns that it was decided.
-        (next != *row || proposal.is_some()).then(|| ControllerBrokerGroupState {
+        (next != *row || proposal.is_some()).then(|| BrokerGroupState {
             version: row.version + 1,
             ..next
         })
@@ -799,11 +798,7 @@ impl<'a> BrokerGroupElectionView<'a> {
 
     /// Returns a member to remove from `state`, if the group has more than `replicas` members. Only
     /// a member that is neither running nor in sync is removed.
-    fn surplus_member(
-        &self,
-        state: &ControllerBrokerGroupState,
-        replicas: usize,
-    ) -> Option<ReplicaId> {
+    fn surplus_member(&self, state: &BrokerGroupState, replicas: usize) -> Option<ReplicaId> {
         if state.members.len() <= replicas {
             return None;
         }
@@ -821,7 +816,7 @@ impl<'a> BrokerGroupElectionView<'a> {
     }
 
     /// The member in whose favour the master should resign, if any.
-    fn successor(&self, row: &ControllerBrokerGroupState) -> Option<ReplicaId> {
+    fn successor(&self, row: &BrokerGroupState) -> Option<ReplicaId> {
         let master = self.master(row)?;
         let requested = self.requested_successor(row);
         let best = self
@@ -836,11 +831,11 @@ impl<'a> BrokerGroupElectionView<'a> {
     }
 
     /// Whether this leader is so new that members may not have found it yet.
-    fn is_listening(&self, row: &ControllerBrokerGroupState) -> bool {
+    fn is_listening(&self, row: &BrokerGroupState) -> bool {
         self.now.saturating_sub(self.controller_leader_since) < row.election_timeout.duration()
     }
 
-    fn has_candidate(&self, row: &ControllerBrokerGroupState) -> bool {
+    fn has_candidate(&self, row: &BrokerGroupState) -> bool {
         let mut slaves = row.in_sync.iter().filter(|id| **id != row.master);
         slaves.any(|id| match self.sessions.replicas.get(id) {
             Some(slave) => slave.is_alive(self.now) && slave.last_heartbeat.may_lead,
@@ -850,9 +845,8 @@ impl<'a> BrokerGroupElectionView<'a> {
 
     fn estimated_loss(&self, report: &ReplicaHeartbeat) -> ForcedElectionLostBytes {
         let members = &self.sessions.replicas;
-        let has_reported = |row: &ControllerBrokerGroupState| {
-            row.in_sync.iter().all(|id| members.contains_key(id))
-        };
+        let has_reported =
+            |row: &BrokerGroupState| row.in_sync.iter().all(|id| members.contains_key(id));
         if !self.row().is_some_and(has_reported) {
             return ForcedElectionLostBytes(None);
         }
@@ -907,8 +901,8 @@ impl<'a> BrokerGroupElectionView<'a> {
         })
     }
 
-    fn change(&self, state: Option<ControllerBrokerGroupState>) -> BrokerGroupStateCompareAndSet {
-        BrokerGroupStateCompareAndSet {
+    fn change(&self, state: Option<BrokerGroupState>) -> GroupStateChange {
+        GroupStateChange {
             broker_name: self.broker_name.to_owned(),
             expected_version: self.committed_state.map(|row| row.version),
             state,

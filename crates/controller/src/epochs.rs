@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn logs_part_where_the_last_common_epoch_ends() {
+    fn logs_diverge_where_the_last_common_epoch_ends() {
         let master = list(&[(1, 0), (3, 100), (7, 250)]);
         for (own, end, common) in [
             (list(&[(1, 0)]), 80, Some(80)),

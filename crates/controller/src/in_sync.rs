@@ -16,7 +16,7 @@ const MAX_JOIN_LAG: Duration = Duration::from_millis(500);
 
 /// One replication connection of a slave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SlaveReplicationConnectionId {
+pub struct SlaveConnectionId {
     /// The slave.
     pub replica_id: ReplicaId,
     connection_serial: u64,
@@ -48,7 +48,7 @@ impl SlaveProgress {
 
 /// The limits on what a master may deliver to consumers and acknowledge to producers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MasterAckAndReadLimits {
+pub struct MasterWatermarks {
     /// Every member that could be elected has the log up to this offset; `u64::MAX` if the master
     /// is the only such member. Consumers see nothing past it.
     pub confirm_offset: u64,
@@ -137,14 +137,14 @@ impl SyncStateSetTracker {
         position: u64,
         end: u64,
         now: Duration,
-    ) -> SlaveReplicationConnectionId {
+    ) -> SlaveConnectionId {
         let slave = self.slaves.entry(replica_id).or_default();
         slave.connection_serial += 1;
         slave.is_connection_closed = false;
         slave.catch_up_target_time = now;
         slave.catch_up_target_offset = end;
 
-        let connection = SlaveReplicationConnectionId {
+        let connection = SlaveConnectionId {
             replica_id,
             connection_serial: slave.connection_serial,
         };
@@ -152,7 +152,7 @@ impl SyncStateSetTracker {
         connection
     }
 
-    fn slave(&mut self, connection: SlaveReplicationConnectionId) -> Option<&mut SlaveProgress> {
+    fn slave(&mut self, connection: SlaveConnectionId) -> Option<&mut SlaveProgress> {
         let slave = self.slaves.get_mut(&connection.replica_id)?;
         (slave.connection_serial == connection.connection_serial).then_some(slave)
     }
@@ -161,7 +161,7 @@ impl SyncStateSetTracker {
     /// Returns false if the connection has been replaced.
     pub fn report(
         &mut self,
-        connection: SlaveReplicationConnectionId,
+        connection: SlaveConnectionId,
         position: u64,
         end: u64,
         now: Duration,
@@ -185,18 +185,14 @@ impl SyncStateSetTracker {
     }
 
     /// Records that a slave has confirmed the heartbeat that was sent at `sent_at`.
-    pub fn confirm_heartbeat(
-        &mut self,
-        connection: SlaveReplicationConnectionId,
-        sent_at: Duration,
-    ) {
+    pub fn confirm_heartbeat(&mut self, connection: SlaveConnectionId, sent_at: Duration) {
         if let Some(slave) = self.slave(connection) {
             slave.lease_confirmed_at = slave.lease_confirmed_at.max(Some(sent_at));
         }
     }
 
     /// Records that a connection has closed.
-    pub fn disconnect(&mut self, connection: SlaveReplicationConnectionId) {
+    pub fn disconnect(&mut self, connection: SlaveConnectionId) {
         if let Some(slave) = self.slave(connection) {
             slave.is_connection_closed = true;
         }
@@ -275,7 +271,7 @@ impl SyncStateSetTracker {
 
     /// Advances the confirm offset and returns the current limits. `required` is the minimum number
     /// of in-sync members, including the master.
-    pub fn marks(&mut self, required: usize) -> MasterAckAndReadLimits {
+    pub fn marks(&mut self, required: usize) -> MasterWatermarks {
         let min_acked_offset = self.awaited().map(|slave| slave.acked_offset).min();
         debug_assert!(
             self.committed_set
@@ -296,7 +292,7 @@ impl SyncStateSetTracker {
             .flatten()
             .max(self.lease_confirmed_by_controller_at);
 
-        MasterAckAndReadLimits {
+        MasterWatermarks {
             confirm_offset: min_acked_offset.map_or(u64::MAX, |_| self.confirm_offset),
             min_replicas_acked_offset: if has_enough_in_sync {
                 min_acked_offset.unwrap_or(u64::MAX)

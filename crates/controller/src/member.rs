@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use protocol::controller::{
-    ControllerBrokerGroupState, ElectionTimeout, ReplicaActivityInEpoch, ReplicaAddresses,
-    ReplicaHeartbeat, ReplicaHeartbeatResponse, ReplicaId,
+    BrokerGroupState, ElectionTimeout, ReplicaActivityInEpoch, ReplicaAddresses, ReplicaHeartbeat,
+    ReplicaHeartbeatResponse, ReplicaId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ const BEGIN_EPOCH_TIMEOUTS: f64 = 2.5;
 /// What a member keeps on its volume, besides its id and its epochs. Backups leave it out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct ReplicaLocalPersistentState {
+pub struct PersistentReplicaState {
     /// See [`ReplicaHeartbeat::log_id`].
     pub log_id: Option<u64>,
     /// See [`ReplicaHeartbeat::is_trusted`].
@@ -50,12 +50,12 @@ pub enum AssignedReplicaRole {
 /// The failover state of one member: builds its heartbeats, and derives its role from the
 /// controller's responses. All times are on the member's monotonic clock.
 #[derive(Clone, Debug)]
-pub struct ReplicaFailoverStateMachine {
+pub struct ReplicaStateMachine {
     /// The last heartbeat. It also holds the member's identity and its current activity.
     last_sent_heartbeat: ReplicaHeartbeat,
-    persisted_state: ReplicaLocalPersistentState,
+    persisted_state: PersistentReplicaState,
     epochs: MasterEpochHistory,
-    broker_group_state: Option<ControllerBrokerGroupState>,
+    broker_group_state: Option<BrokerGroupState>,
     switchover_successor: Option<ReplicaId>,
     /// Why the controller has no master for the group, or why its state does not fit this log.
     no_master_reason: Option<String>,
@@ -68,12 +68,12 @@ pub struct ReplicaFailoverStateMachine {
     sync_state_set_tracker: Option<SyncStateSetTracker>,
 }
 
-impl ReplicaFailoverStateMachine {
+impl ReplicaStateMachine {
     /// Creates the state of a starting member. Only the names, id, session, addresses and election
     /// timeout of `identity` are used.
     pub fn new(
         identity: ReplicaHeartbeat,
-        stored: ReplicaLocalPersistentState,
+        stored: PersistentReplicaState,
         epochs: MasterEpochHistory,
     ) -> Self {
         Self {
@@ -101,7 +101,7 @@ impl ReplicaFailoverStateMachine {
     }
 
     /// The state that the caller must persist on the member's volume.
-    pub fn stored(&self) -> ReplicaLocalPersistentState {
+    pub fn stored(&self) -> PersistentReplicaState {
         self.persisted_state
     }
 
@@ -111,7 +111,7 @@ impl ReplicaFailoverStateMachine {
     }
 
     /// The newest state of the group that the member has seen.
-    pub fn state(&self) -> Option<&ControllerBrokerGroupState> {
+    pub fn state(&self) -> Option<&BrokerGroupState> {
         self.broker_group_state.as_ref()
     }
 
@@ -278,10 +278,9 @@ impl ReplicaFailoverStateMachine {
 
     /// Adopts the state that another member has seen, if it has a later epoch with another master.
     /// A member that cannot reach the controller can then still follow, and forward its clients.
-    pub fn learn(&mut self, state: ControllerBrokerGroupState, now: Duration) {
-        let is_later = |known: &ControllerBrokerGroupState| {
-            known.log_id == state.log_id && known.epoch < state.epoch
-        };
+    pub fn learn(&mut self, state: BrokerGroupState, now: Duration) {
+        let is_later =
+            |known: &BrokerGroupState| known.log_id == state.log_id && known.epoch < state.epoch;
         if self.state().is_some_and(is_later) && state.master != self.id() {
             self.last_sent_heartbeat.activity = ReplicaActivityInEpoch::Waiting;
             self.last_heard_from_master_at = now;
@@ -425,7 +424,7 @@ impl ReplicaFailoverStateMachine {
     /// Whether messages that the master lacks may be truncated. In a log of another origin they may
     /// have been acknowledged, unless the election has compared that log with the master's.
     pub fn may_cut(&self) -> bool {
-        let was_compared = |state: &ControllerBrokerGroupState| !state.election.reason.is_clean();
+        let was_compared = |state: &BrokerGroupState| !state.election.reason.is_clean();
         self.persisted_state.log_id.is_some() || self.state().is_some_and(was_compared)
     }
 
@@ -437,7 +436,7 @@ impl ReplicaFailoverStateMachine {
 
     fn follows(&self, epoch: u64) -> bool {
         let is_current =
-            |state: &ControllerBrokerGroupState| state.epoch == epoch && state.master != self.id();
+            |state: &BrokerGroupState| state.epoch == epoch && state.master != self.id();
         self.state().is_some_and(is_current)
     }
 

@@ -2,40 +2,40 @@
 
 use std::collections::BTreeMap;
 
-use protocol::controller::ControllerBrokerGroupState;
+use protocol::controller::BrokerGroupState;
 use serde::{Deserialize, Serialize};
 
 /// The content of a Raft entry: it replaces a whole row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct BrokerGroupStateCompareAndSet {
+pub struct GroupStateChange {
     /// `brokerName`, which is unique among the clusters of a name server.
     #[serde(rename = "group")]
     pub broker_name: String,
     /// The version on which the change is based; `None` if there was no row.
     pub expected_version: Option<u64>,
     /// The new row; `None` deletes the row.
-    pub state: Option<ControllerBrokerGroupState>,
+    pub state: Option<BrokerGroupState>,
 }
 
 /// All rows, by `brokerName`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BrokerGroupStateTable(BTreeMap<String, ControllerBrokerGroupState>);
+pub struct BrokerGroupStateTable(BTreeMap<String, BrokerGroupState>);
 
 impl BrokerGroupStateTable {
     /// The row of a group.
-    pub fn get(&self, group: &str) -> Option<&ControllerBrokerGroupState> {
+    pub fn get(&self, group: &str) -> Option<&BrokerGroupState> {
         self.0.get(group)
     }
 
     /// All rows.
-    pub fn rows(&self) -> impl ExactSizeIterator<Item = &ControllerBrokerGroupState> {
+    pub fn rows(&self) -> impl ExactSizeIterator<Item = &BrokerGroupState> {
         self.0.values()
     }
 
     /// Applies a committed change. Returns false, and does nothing, if the row has changed since
     /// the change was decided.
-    pub fn apply(&mut self, change: BrokerGroupStateCompareAndSet) -> bool {
+    pub fn apply(&mut self, change: GroupStateChange) -> bool {
         if self.get(&change.broker_name).map(|row| row.version) != change.expected_version {
             return false;
         }

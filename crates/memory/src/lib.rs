@@ -19,7 +19,7 @@ mod shared;
 use std::time::Duration;
 
 pub use connections::{ConnectionLimit, ConnectionSlot, ConnectionTaskSet};
-pub use polls::{LongPollMemoryReservation, SharedLongPollReservation};
+pub use polls::{LongPollReservation, SharedLongPollReservation};
 pub use pool::{MemoryPool, MemoryReservation};
 pub use shared::SendBufferInterner;
 
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trickle_is_no_progress() {
+    fn a_peer_that_transfers_too_little_is_stalled() {
         let start = tokio::time::Instant::now();
         let at = |periods: u32| start + STALL_TIMEOUT * periods;
         let mut peer = SlowPeerDetector::default();

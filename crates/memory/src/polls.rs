@@ -15,14 +15,14 @@ const LARGE_POLL_BYTES: usize = 64 * 1024;
 
 /// A poll's share of [`MemoryBudget::long_polls`], which is released on drop. The default is empty.
 #[derive(Debug, Default)]
-pub struct LongPollMemoryReservation(Option<Arc<MemoryReservation>>);
+pub struct LongPollReservation(Option<Arc<MemoryReservation>>);
 
 impl MemoryBudget {
     /// Reserves the bytes that a poll retains. Returns `None` if there is no room for them.
     #[inline]
-    pub fn reserve_for_poll(&self, bytes: usize) -> Option<LongPollMemoryReservation> {
+    pub fn reserve_for_poll(&self, bytes: usize) -> Option<LongPollReservation> {
         if bytes <= SMALL_POLL_BYTES {
-            return Some(LongPollMemoryReservation::default());
+            return Some(LongPollReservation::default());
         }
 
         let memory = if bytes <= LARGE_POLL_BYTES {
@@ -30,7 +30,7 @@ impl MemoryBudget {
         } else {
             self.long_polls.try_reserve_spare(bytes)?
         };
-        Some(LongPollMemoryReservation(Some(Arc::new(memory))))
+        Some(LongPollReservation(Some(Arc::new(memory))))
     }
 }
 
@@ -56,14 +56,14 @@ impl SharedLongPollReservation {
     }
 
     /// Like [`MemoryBudget::reserve_for_poll`]. The budget must be the same in all calls.
-    pub fn reserve(&self, budget: &MemoryBudget) -> Option<LongPollMemoryReservation> {
+    pub fn reserve(&self, budget: &MemoryBudget) -> Option<LongPollReservation> {
         if self.bytes <= SMALL_POLL_BYTES {
-            return Some(LongPollMemoryReservation::default());
+            return Some(LongPollReservation::default());
         }
 
         let mut shared = self.reservation.lock();
         if let Some(memory) = shared.upgrade() {
-            return Some(LongPollMemoryReservation(Some(memory)));
+            return Some(LongPollReservation(Some(memory)));
         }
 
         let reservation = budget.reserve_for_poll(self.bytes)?;

@@ -238,7 +238,7 @@ impl MemoryReservation {
     /// Ties the reservation to a buffer. It is released when the last reference to the returned
     /// bytes is dropped.
     pub fn attach(self, buffer: impl AsRef<[u8]> + Send + 'static) -> Bytes {
-        Bytes::from_owner(BufferWithMemoryReservation {
+        Bytes::from_owner(ReservedBuffer {
             buffer,
             _memory: self,
         })
@@ -251,12 +251,12 @@ impl Drop for MemoryReservation {
     }
 }
 
-struct BufferWithMemoryReservation<B> {
+struct ReservedBuffer<B> {
     buffer: B,
     _memory: MemoryReservation,
 }
 
-impl<B: AsRef<[u8]>> AsRef<[u8]> for BufferWithMemoryReservation<B> {
+impl<B: AsRef<[u8]>> AsRef<[u8]> for ReservedBuffer<B> {
     fn as_ref(&self) -> &[u8] {
         self.buffer.as_ref()
     }
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_that_is_given_up_lets_the_next_one_in() {
+    fn a_cancelled_wait_unblocks_the_next_waiter() {
         let pool = MemoryPool::new(8 * MIB);
         let _held = pool.charge(6 * MIB);
         let mut first = Box::pin(pool.reserve(5 * MIB));

@@ -8,8 +8,8 @@ use serde::de::DeserializeOwned;
 
 use super::ext::{CustomHeaderError, ExtFields, from_fields, parse_bool, to_fields};
 use super::frame::{
-    DecodeError, FLAG_ONEWAY, FLAG_RESPONSE, FixedHeaderFields, MAX_BODY,
-    RemotingFrameHeaderWriter, SerializeType, split_frame,
+    DecodeError, FLAG_ONEWAY, FLAG_RESPONSE, FixedHeaderFields, FrameHeaderWriter, MAX_BODY,
+    SerializeType, split_frame,
 };
 use super::{LanguageCode, RemotingHeaderView, VERSION, response_code};
 
@@ -39,7 +39,7 @@ impl RequestCorrelationFields for RemotingCommand {
 
 /// An owned copy of a request's [`RequestCorrelationFields`], for responses that are sent later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OwnedRequestCorrelationFields {
+pub struct OwnedCorrelationFields {
     /// Request id within a connection, which the response repeats.
     pub opaque: i32,
     /// Header format of the request, which the response uses too.
@@ -48,7 +48,7 @@ pub struct OwnedRequestCorrelationFields {
     pub oneway: bool,
 }
 
-impl RequestCorrelationFields for OwnedRequestCorrelationFields {
+impl RequestCorrelationFields for OwnedCorrelationFields {
     fn opaque(&self) -> i32 {
         self.opaque
     }
@@ -328,7 +328,7 @@ impl RemotingCommand {
 
     /// Appends the frame without its body. The length fields still include the body.
     pub fn encode_head(&self, out: &mut BytesMut) {
-        let mut frame = RemotingFrameHeaderWriter::begin(
+        let mut frame = FrameHeaderWriter::begin(
             out,
             self.effective_serialize_type(),
             &FixedHeaderFields {

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn no_block_behind_the_limit_is_decoded_whatever_the_window() {
+    fn no_block_past_the_limit_is_decoded_whatever_the_window() {
         for window_log in [17, 21, 23, 27] {
             let mut frame = zstd(window_log, 4);
             frame.truncate(frame.len() - 5);

@@ -131,7 +131,7 @@ pub struct MasterElectionRecord {
 /// What the name servers have agreed on about a broker group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct ControllerBrokerGroupState {
+pub struct BrokerGroupState {
     /// `brokerClusterName`.
     pub cluster: String,
     /// `brokerName`.
@@ -163,7 +163,7 @@ pub struct ControllerBrokerGroupState {
     pub election: MasterElectionRecord,
 }
 
-impl ControllerBrokerGroupState {
+impl BrokerGroupState {
     /// See [`ReplicaAddresses::member_name`].
     pub fn member_name(&self, id: ReplicaId) -> String {
         let unknown = ReplicaAddresses::default();
@@ -230,7 +230,7 @@ pub struct ReplicaHeartbeat {
     pub may_lead: bool,
     /// The highest epoch that the member knows of.
     pub seen_epoch: u64,
-    /// The newest [`ControllerBrokerGroupState::version`] that the member has seen.
+    /// The newest [`BrokerGroupState::version`] that the member has seen.
     #[serde(rename = "seenVersion")]
     pub seen_state_version: u64,
     /// What the member is doing in `seen_epoch`.
@@ -247,7 +247,7 @@ pub struct ReplicaHeartbeatResponse {
     /// The id of the member.
     pub id: ReplicaId,
     /// The group's state; `None` until all members of a new group have reported.
-    pub state: Option<ControllerBrokerGroupState>,
+    pub state: Option<BrokerGroupState>,
     /// If set, the master should resign so that the member with this id can be elected.
     pub successor: Option<ReplicaId>,
     /// Whether an in-sync slave may soon be able to succeed the master. A stopping master should
@@ -281,7 +281,7 @@ pub struct BrokerGroupFailoverStatus {
     #[serde(rename = "group")]
     pub broker_name: String,
     /// The group's state; `None` until all members of a new group have reported.
-    pub state: Option<ControllerBrokerGroupState>,
+    pub state: Option<BrokerGroupState>,
     /// The members that have reported to this leader.
     pub members: BTreeMap<ReplicaId, ReplicaLiveness>,
     /// Why the group has no master, and the remedy.
@@ -295,7 +295,7 @@ pub struct ReplicaFailoverStatus {
     /// The heartbeat that the broker sends to the controller.
     pub report: ReplicaHeartbeat,
     /// The newest group state that the broker has seen.
-    pub state: Option<ControllerBrokerGroupState>,
+    pub state: Option<BrokerGroupState>,
     /// Whether the broker serves as master.
     pub is_master: bool,
     /// Whether the controller has answered within the timeout. If not, nobody can be elected.

@@ -156,7 +156,7 @@ pub(super) fn put_int(out: &mut BytesMut, number: impl itoa::Integer) {
 
 /// Writes the header of one frame, field by field and in either format. The caller decides the
 /// order.
-pub(super) struct RemotingFrameHeaderWriter<'o> {
+pub(super) struct FrameHeaderWriter<'o> {
     out: &'o mut BytesMut,
     frame_start: usize,
     serialize_type: SerializeType,
@@ -174,7 +174,7 @@ pub(super) struct FixedHeaderFields<'a> {
     pub remark: Option<&'a str>,
 }
 
-impl<'o> RemotingFrameHeaderWriter<'o> {
+impl<'o> FrameHeaderWriter<'o> {
     pub(super) fn begin(
         out: &'o mut BytesMut,
         serialize_type: SerializeType,
@@ -214,7 +214,7 @@ impl<'o> RemotingFrameHeaderWriter<'o> {
         }
 
         let ext_fields_start = out.len();
-        RemotingFrameHeaderWriter {
+        FrameHeaderWriter {
             out,
             frame_start,
             serialize_type,

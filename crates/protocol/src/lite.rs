@@ -129,7 +129,7 @@ pub fn expiration(attributes: &BTreeMap<String, String>) -> Option<Duration> {
 
 /// The attributes of a group that consumes lite topics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LiteConsumerGroupAttributes<'a> {
+pub struct LiteGroupAttributes<'a> {
     /// See [`BIND_TOPIC`].
     pub parent_topic: &'a str,
     /// Whether [`SUB_MODEL`] is [`EXCLUSIVE`].
@@ -144,7 +144,7 @@ pub struct LiteConsumerGroupAttributes<'a> {
     pub resets_offset_on_unsubscribe: bool,
 }
 
-impl<'a> LiteConsumerGroupAttributes<'a> {
+impl<'a> LiteGroupAttributes<'a> {
     /// Reads the attributes of a group; `None` if it is bound to no parent.
     pub fn of(attributes: &'a BTreeMap<String, String>) -> Option<Self> {
         let get = |name: &str| attributes.get(name).map(String::as_str);

@@ -129,10 +129,10 @@ impl fmt::Display for OrderTopicQueueCounts {
 /// The text is not a valid [`OrderTopicQueueCounts`].
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{ORDER_QUEUES} must have the form broker-a:4:1;broker-b:4:1")]
-pub struct ParseOrderTopicQueueCountsError;
+pub struct ParseQueueCountsError;
 
 impl FromStr for OrderTopicQueueCounts {
-    type Err = ParseOrderTopicQueueCountsError;
+    type Err = ParseQueueCountsError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let parse_entry = |entry_text: &str| {
@@ -147,7 +147,7 @@ impl FromStr for OrderTopicQueueCounts {
         };
 
         let entries: Option<_> = text.split_terminator(';').map(parse_entry).collect();
-        entries.map(Self).ok_or(ParseOrderTopicQueueCountsError)
+        entries.map(Self).ok_or(ParseQueueCountsError)
     }
 }
 
@@ -187,13 +187,13 @@ mod tests {
         for wrong in ["a", "a:4", "a:-1:1", "a:4:1;;"] {
             assert_eq!(
                 wrong.parse::<OrderTopicQueueCounts>(),
-                Err(ParseOrderTopicQueueCountsError)
+                Err(ParseQueueCountsError)
             );
         }
     }
 
     #[test]
-    fn only_a_group_itself_or_the_user_changes_its_number() {
+    fn only_a_group_itself_or_the_user_changes_its_queue_count() {
         let merged = |of_b: Option<Option<&str>>, lost: &[&str]| {
             let mut known = list("b:4:1;c:4:2");
             let answers = Vec::from_iter(of_b.map(|text| ("b", text.map(list))));

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use bytes::BytesMut;
 
 use super::ext::CustomHeaderError;
-use super::frame::{FLAG_RESPONSE, FixedHeaderFields, RemotingFrameHeaderWriter, SerializeType};
+use super::frame::{FLAG_RESPONSE, FixedHeaderFields, FrameHeaderWriter, SerializeType};
 use super::text::int_field;
 use super::{LanguageCode, RemotingHeaderView, VERSION};
 
@@ -131,7 +131,7 @@ pub fn encode_pull_response(
     response: &OutgoingPullResponseHeader<'_>,
     body_len: usize,
 ) {
-    let mut frame = RemotingFrameHeaderWriter::begin(
+    let mut frame = FrameHeaderWriter::begin(
         out,
         response.serialize_type,
         &FixedHeaderFields {

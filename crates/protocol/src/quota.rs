@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quota_is_the_same_after_json_and_after_attributes() {
+    fn a_quota_round_trips_through_json_and_attributes() {
         let quota = Quota::from_iter([(QuotaKind::BytesIn, 1024), (QuotaKind::WaitingPolls, 8)]);
         let json = r#"{"bytesInPerSecond":1024,"waitingPolls":8}"#;
         assert_eq!(serde_json::to_string(&quota).unwrap(), json);

@@ -95,7 +95,7 @@ proptest! {
     }
 
     #[test]
-    fn cut_and_changed_frames_never_panic(command in command(), cut in any::<usize>(), changes in proptest::collection::vec((any::<usize>(), any::<u8>()), 0..4)) {
+    fn truncated_and_corrupted_frames_never_panic(command in command(), cut in any::<usize>(), changes in proptest::collection::vec((any::<usize>(), any::<u8>()), 0..4)) {
         let mut frame = command.to_frame().split_off(4);
         for (at, byte) in changes {
             let at = at % frame.len();
@@ -106,7 +106,7 @@ proptest! {
     }
 
     #[test]
-    fn send_headers_read_the_same_by_letters_and_in_full(
+    fn v1_and_v2_send_headers_are_parsed_alike(
         group in text(), topic in text(), properties in text(),
         numbers in any::<(i32, i32, i32, i64, i32, i32)>(), unit in any::<bool>(), max in any::<Option<i32>>(), binary in any::<bool>(),
     ) {
@@ -157,7 +157,7 @@ proptest! {
     }
 
     #[test]
-    fn a_finder_finds_what_a_search_by_name_finds(text in "([ab\u{1}\u{2}]{0,9}|ab\u{1}|\u{2}a{8}\u{1}){0,6}") {
+    fn the_property_finder_agrees_with_find_property(text in "([ab\u{1}\u{2}]{0,9}|ab\u{1}|\u{2}a{8}\u{1}){0,6}") {
         use crate::message::{MessagePropertyFinder, find_property};
         for name in ["a", "b", "ab", "ba", "aaaaaaaa"] {
             let found = MessagePropertyFinder::new(name).find(text.as_bytes());
@@ -252,7 +252,7 @@ fn a_header_in_fastjsons_dialect_is_read() {
 }
 
 #[test]
-fn a_batch_of_the_cpp_client_is_a_batch() {
+fn a_batch_from_the_cpp_client_is_recognized() {
     for (batch, wanted) in [
         (r#""1""#, true),
         ("1", true),
@@ -272,13 +272,13 @@ fn a_batch_of_the_cpp_client_is_a_batch() {
 }
 
 #[test]
-fn properties_as_3_x_clients_escape_them_are_read() {
+fn properties_escaped_by_3_x_clients_are_read() {
     let view = json(r#"{"extFields":{"i":"TAGS\1a\2KEYS\1k"}}"#);
     assert_eq!(view.ext_get("i").unwrap(), "TAGS\u{1}a\u{2}KEYS\u{1}k");
 }
 
 #[test]
-fn text_that_is_no_utf8_is_read_with_replacement() {
+fn invalid_utf8_is_read_with_replacement_characters() {
     let header = b"{\"code\":1,\"extFields\":{\"k\":\"a\xffb\",\"e\":\"\\n\xff\"}}";
     let view = RemotingHeaderView::parse(SerializeType::Json, header).unwrap();
     assert_eq!(view.ext_get("k").unwrap(), "a\u{FFFD}b");
@@ -315,7 +315,7 @@ fn malformed_headers_are_errors() {
 }
 
 #[test]
-fn a_missing_field_is_told_in_upstreams_words() {
+fn a_missing_field_is_reported_with_upstreams_error_text() {
     let view = json(r#"{"code":310,"extFields":{"a":"G","e":"0"}}"#);
     assert_eq!(
         SendHeader::parse(&view).unwrap_err().to_string(),
@@ -329,7 +329,7 @@ fn a_missing_field_is_told_in_upstreams_words() {
 }
 
 #[test]
-fn answers_are_written_in_the_form_asked_for() {
+fn responses_use_the_requested_serialize_type() {
     for kind in [SerializeType::Json, SerializeType::RocketMq] {
         let mut out = BytesMut::new();
         encode_send_response(
@@ -390,7 +390,7 @@ fn answers_are_written_in_the_form_asked_for() {
 }
 
 #[test]
-fn an_answer_to_a_oneway_request_is_marked_as_unwanted() {
+fn a_response_to_a_oneway_request_is_marked_as_unwanted() {
     let request = RemotingCommand::request(15).oneway();
     assert!(
         RemotingCommand::response(0)
@@ -486,7 +486,7 @@ fn header_cost() {
 }
 
 #[test]
-fn the_template_of_a_send_answer_says_what_the_general_encoder_says() {
+fn the_send_response_template_matches_the_general_encoder() {
     let host = "0A00000100002A9F";
     for (region, trace_on, offset) in [
         ("DefaultRegion", true, 0x12_3456_789A_u64),
@@ -525,7 +525,7 @@ fn the_template_of_a_send_answer_says_what_the_general_encoder_says() {
 }
 
 #[test]
-fn releases_have_two_names_each() {
+fn version_numbers_and_names_are_converted_both_ways() {
     let numbers =
         ["4.9.8", "5.3.3", "5.2.2-beta", "2.1.2", "5.10.0", ""].map(super::version_number);
     assert_eq!(numbers, [Some(409), Some(479), Some(457), None, None, None]);

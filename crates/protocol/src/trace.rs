@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_is_bounded_and_stays_one_field() {
+    fn a_field_is_truncated_and_contains_no_separators() {
         let record = TraceRecord {
             msg_id: "a\u{1}b\u{2}".to_owned(),
             keys: "é".repeat(MAX_FIELD_BYTES),

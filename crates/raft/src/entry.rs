@@ -76,7 +76,7 @@ pub struct RaftLogCompactionPoint {
 }
 
 /// The CommitLog as a Raft log. Only the group's thread calls these methods. At the same time, the
-/// send path can append messages while the [`gate`](super::gate::RaftProposalIndexAssigner) is
+/// send path can append messages while the [`gate`](super::gate::RaftProposalGate) is
 /// open.
 ///
 /// Invariant: `base().index <= persisted() <= last_index()`.
@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn the_state_survives_its_file_and_damage_to_any_byte_is_seen() {
+    fn the_hard_state_round_trips_and_any_corrupted_byte_is_detected() {
         let bytes = state().encode();
         assert_eq!(HardState::decode(&bytes), Some(state()));
         for i in 0..bytes.len() {
@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_survive_their_entry_and_nothing_else_is_one() {
+    fn membership_changes_round_trip_and_malformed_ones_are_rejected() {
         for change in [
             RaftMembershipChange::AddLearner {
                 id: 4,

@@ -19,7 +19,7 @@ pub enum RaftProposalRejection {
 
 /// The term and index that the gate has assigned to a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AssignedRaftTermAndIndex {
+pub struct AssignedRaftIndex {
     /// The leader's term.
     pub term: u64,
     /// The entry's index.
@@ -31,11 +31,11 @@ pub struct AssignedRaftTermAndIndex {
 
 /// Assigns indices to frames in log order, and hands the frames to the group's thread.
 ///
-/// [`RaftProposalIndexAssigner::stamp`] is called under the store's append lock, so frames get
+/// [`RaftProposalGate::stamp`] is called under the store's append lock, so frames get
 /// indices in the order of their positions. The group's thread never waits for the append lock
 /// while it holds the lock of the gate.
 #[derive(Debug)]
-pub struct RaftProposalIndexAssigner {
+pub struct RaftProposalGate {
     state: Mutex<GateState>,
     max_uncommitted_bytes: u64,
 }
@@ -49,7 +49,7 @@ struct GateState {
     entries_for_raft_thread: Vec<RaftEntryDescriptor>,
 }
 
-impl RaftProposalIndexAssigner {
+impl RaftProposalGate {
     /// Creates a closed gate. At most `max_uncommitted` bytes may be appended and not committed;
     /// the last frame may go beyond that.
     pub fn new(max_uncommitted: u64) -> Self {
@@ -73,11 +73,11 @@ impl RaftProposalIndexAssigner {
         kind: RaftEntryKind,
         position: u64,
         len: u32,
-    ) -> Result<AssignedRaftTermAndIndex, RaftProposalRejection> {
+    ) -> Result<AssignedRaftIndex, RaftProposalRejection> {
         self.stamp_if(|_, _| true, kind, position, len)
     }
 
-    /// Like [`RaftProposalIndexAssigner::stamp`], for a log that numbers its entries itself.
+    /// Like [`RaftProposalGate::stamp`], for a log that numbers its entries itself.
     /// Succeeds only if the frame would get exactly this term and index.
     pub fn stamp_as(
         &self,
@@ -86,7 +86,7 @@ impl RaftProposalIndexAssigner {
         kind: RaftEntryKind,
         position: u64,
         len: u32,
-    ) -> Result<AssignedRaftTermAndIndex, RaftProposalRejection> {
+    ) -> Result<AssignedRaftIndex, RaftProposalRejection> {
         self.stamp_if(|t, i| (t, i) == (term, index), kind, position, len)
     }
 
@@ -96,7 +96,7 @@ impl RaftProposalIndexAssigner {
         kind: RaftEntryKind,
         phy_offset: u64,
         len: u32,
-    ) -> Result<AssignedRaftTermAndIndex, RaftProposalRejection> {
+    ) -> Result<AssignedRaftIndex, RaftProposalRejection> {
         let mut state = self.state.lock();
         if let Some(rejection) = state.closed_reason {
             return Err(rejection);
@@ -120,7 +120,7 @@ impl RaftProposalIndexAssigner {
             kind,
         });
 
-        Ok(AssignedRaftTermAndIndex {
+        Ok(AssignedRaftIndex {
             term,
             index,
             must_wake_raft_thread,
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn frames_get_indices_in_order_while_it_is_open() {
-        let gate = RaftProposalIndexAssigner::new(1000);
+        let gate = RaftProposalGate::new(1000);
         assert_eq!(
             gate.stamp(RaftEntryKind::Records, 0, 10),
             Err(RaftProposalRejection::NotLeader)
@@ -207,8 +207,8 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_to_be_committed_is_bounded() {
-        let gate = RaftProposalIndexAssigner::new(1000);
+    fn uncommitted_bytes_are_bounded() {
+        let gate = RaftProposalGate::new(1000);
         gate.open(1, 2);
         assert!(gate.stamp(RaftEntryKind::Records, 1000, 500).is_ok());
         assert_eq!(

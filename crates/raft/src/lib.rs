@@ -9,7 +9,7 @@
 //! [`member::RaftMember`] contains all decisions. It has no clock, socket, thread or file of its
 //! own. It uses the traits [`entry::RaftEntryLog`] and [`entry::HardStateStore`], which the broker
 //! implements with its store, and tests with a simulated disk. The functions that append messages
-//! use only [`gate::RaftProposalIndexAssigner`].
+//! use only [`gate::RaftProposalGate`].
 //!
 //! Bytes from the network or the disk are never decoded by the library's decoders. [`message`] and
 //! [`entry`] have their own decoders, which enforce limits.

@@ -12,7 +12,7 @@ use crate::entry::{
     HardState, HardStateStore, Membership, RaftEntryDescriptor, RaftEntryLog,
     RaftMemberDataLossState, RaftMembershipChange,
 };
-use crate::gate::{RaftProposalIndexAssigner, RaftProposalRejection};
+use crate::gate::{RaftProposalGate, RaftProposalRejection};
 use crate::message::{APPEND_BYTES, RaftPeerMessage, RaftPeerMessageType};
 use crate::storage::RaftStorage;
 
@@ -277,7 +277,7 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     id: u64,
     raw_node: RawNode<RaftStorage<L>>,
     hard_state_store: F,
-    gate: Arc<RaftProposalIndexAssigner>,
+    gate: Arc<RaftProposalGate>,
     pending_actions: RaftPendingActions,
     preferred_leader: Option<u64>,
     election_timeout: Duration,
@@ -359,7 +359,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         saved: Option<HardState>,
         log: L,
         mut hard_state_store: F,
-        gate: Arc<RaftProposalIndexAssigner>,
+        gate: Arc<RaftProposalGate>,
     ) -> Result<Self, RaftMemberError> {
         let hard_state = initial_hard_state(&settings, saved, &log)?;
         hard_state_store.save(&hard_state)?;

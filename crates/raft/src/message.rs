@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_survive_the_wire() {
+    fn peer_messages_round_trip() {
         assert_eq!(
             RaftPeerMessage::decode(&encoded(&message())),
             Some(message())
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn terms_and_positions_that_go_back_are_no_message() {
+    fn decreasing_terms_and_positions_are_rejected() {
         let mut m = message();
         m.entries[1].term = 2;
         assert_eq!(RaftPeerMessage::decode(&encoded(&m)), None);

@@ -16,7 +16,7 @@ use runtime::net::TcpStream;
 use runtime::sync::{Mutex, RwLock};
 use tokio_util::task::TaskTracker;
 
-use crate::connection::{Connection, InvokeError, RemotingRequestView, StateSharedByConnections};
+use crate::connection::{Connection, InvokeError, RemotingRequestView, SharedConnectionState};
 use crate::keepalive::set_dead_peer_timeout;
 use crate::resolver::HostResolver;
 use crate::server::{RemotingService, ServerConfig};
@@ -95,7 +95,7 @@ struct RemotingClientInner {
     /// The async lock in a slot prevents two callers from opening two connections to one address.
     connection_by_address: Mutex<HashMap<String, Arc<CachedConnectionSlot>>>,
     server_push_service: Arc<ServerPushRequestService>,
-    shared: Arc<StateSharedByConnections>,
+    shared: Arc<SharedConnectionState>,
     tasks: TaskTracker,
     in_process_transport: Option<InProcessRequestHandler>,
 }

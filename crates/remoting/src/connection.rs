@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use memory::{ConnectionLimit, MemoryPool, SMALL_BYTES, SlowPeerDetector};
-use protocol::command::{OwnedRequestCorrelationFields, RequestCorrelationFields};
+use protocol::command::{OwnedCorrelationFields, RequestCorrelationFields};
 use protocol::frame::{MAX_BODY, split_frame};
 use protocol::namespace::Namespace;
 use protocol::{
@@ -139,7 +139,7 @@ impl ConnectionOutbox {
 
 /// State that all connections of a server or client share.
 #[derive(Debug, Default)]
-pub(crate) struct StateSharedByConnections {
+pub(crate) struct SharedConnectionState {
     /// Set before `stop` is cancelled. A woken task reads this flag, which is cheaper than the
     /// token.
     stopping: AtomicBool,
@@ -150,8 +150,8 @@ pub(crate) struct StateSharedByConnections {
     refusal_log_throttle: Mutex<LogThrottle>,
 }
 
-impl StateSharedByConnections {
-    /// Waits for [`StateSharedByConnections::stop`].
+impl SharedConnectionState {
+    /// Waits for [`SharedConnectionState::stop`].
     pub(crate) async fn stopped(&self) {
         self.stop.cancelled().await;
     }
@@ -227,7 +227,7 @@ pub struct Connection {
     large_response_lock: Arc<tokio::sync::Mutex<()>>,
     /// Notified when the connection is no longer congested, or has closed.
     outbox_drained: Notify,
-    shared: Arc<StateSharedByConnections>,
+    shared: Arc<SharedConnectionState>,
     open: AtomicBool,
     outbox: Mutex<ConnectionOutbox>,
     in_flight_request_bytes: AtomicUsize,
@@ -247,7 +247,7 @@ pub struct Connection {
 
 /// The right to queue the next large response of a connection. Drop it once the response is queued.
 #[must_use]
-pub struct LargeResponseQueuePermit {
+pub struct LargeResponsePermit {
     _guard: OwnedMutexGuard<()>,
 }
 
@@ -266,7 +266,7 @@ impl Connection {
         peer: SocketAddr,
         local: SocketAddr,
         config: &ServerConfig,
-        shared: Arc<StateSharedByConnections>,
+        shared: Arc<SharedConnectionState>,
         credentials: Option<Arc<Credentials>>,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -399,17 +399,17 @@ impl Connection {
     }
 
     /// Like [`Connection::response_turn`], but returns `None` instead of waiting.
-    pub fn try_response_turn(&self) -> Option<LargeResponseQueuePermit> {
+    pub fn try_response_turn(&self) -> Option<LargeResponsePermit> {
         let _guard = Arc::clone(&self.large_response_lock)
             .try_lock_owned()
             .ok()?;
-        (!self.is_congested()).then_some(LargeResponseQueuePermit { _guard })
+        (!self.is_congested()).then_some(LargeResponsePermit { _guard })
     }
 
     /// Waits until earlier large responses are queued and the connection is not congested, so that
     /// one peer takes only a small part of the memory budget. Returns `None` if the connection
     /// closes.
-    pub async fn response_turn(&self) -> Option<LargeResponseQueuePermit> {
+    pub async fn response_turn(&self) -> Option<LargeResponsePermit> {
         let _guard = Arc::clone(&self.large_response_lock).lock_owned().await;
         while self.is_open() {
             {
@@ -417,7 +417,7 @@ impl Connection {
                 outbox.has_drain_waiter =
                     self.needs_backpressure(outbox.frames.len() + outbox.write_queue_unsent_bytes);
                 if !outbox.has_drain_waiter {
-                    return Some(LargeResponseQueuePermit { _guard });
+                    return Some(LargeResponsePermit { _guard });
                 }
             }
             self.outbox_drained.notified().await;
@@ -708,8 +708,8 @@ impl<'a> RemotingRequestView<'a> {
     }
 
     /// Returns the fields that are needed to respond after the read buffer is released.
-    pub fn reply_key(&self) -> OwnedRequestCorrelationFields {
-        OwnedRequestCorrelationFields {
+    pub fn reply_key(&self) -> OwnedCorrelationFields {
+        OwnedCorrelationFields {
             opaque: self.header.opaque,
             serialize_type: self.serialize_type,
             oneway: self.header.is_oneway(),
@@ -766,7 +766,7 @@ pub(crate) async fn run_over<S: RemotingService>(
 }
 
 /// Runs a connection until it ends. The peer, the service, an error, the idle timeout or
-/// [`StateSharedByConnections::stop`] can end it. After a stop, queued output is still written for
+/// [`SharedConnectionState::stop`] can end it. After a stop, queued output is still written for
 /// at most [`ServerConfig::shutdown_linger`].
 pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
     connection: &Arc<Connection>,

@@ -141,20 +141,20 @@ fn connection_builder() -> hyper::server::conn::http1::Builder {
 
 /// A running HTTP server. Dropping it stops it.
 #[derive(Debug)]
-pub struct HealthAndMetricsHttpServer {
+pub struct HealthServer {
     address: SocketAddr,
     shutdown: CancellationToken,
     thread: Option<JoinHandle>,
 }
 
-impl HealthAndMetricsHttpServer {
+impl HealthServer {
     /// The address on which it listens, with the real port if port 0 was requested.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 }
 
-impl Drop for HealthAndMetricsHttpServer {
+impl Drop for HealthServer {
     fn drop(&mut self) {
         self.shutdown.cancel();
         if let Some(thread) = self.thread.take() {
@@ -169,10 +169,7 @@ impl Drop for HealthAndMetricsHttpServer {
 /// # Errors
 ///
 /// If the address cannot be bound or the thread cannot be started.
-pub fn serve(
-    address: SocketAddr,
-    health: Arc<dyn HealthCheck>,
-) -> io::Result<HealthAndMetricsHttpServer> {
+pub fn serve(address: SocketAddr, health: Arc<dyn HealthCheck>) -> io::Result<HealthServer> {
     let (listener, address) = listen::bind(address)?;
     start(listener, address, health, false)
 }
@@ -185,7 +182,7 @@ pub fn serve(
 pub fn serve_on_default_port(
     address: SocketAddr,
     health: Arc<dyn HealthCheck>,
-) -> Option<HealthAndMetricsHttpServer> {
+) -> Option<HealthServer> {
     listen::bind_if_free(address)
     .and_then(|(listener, address)| start(listener, address, health, true))
         .inspect_err(|error| {
@@ -203,7 +200,7 @@ fn start(
     address: SocketAddr,
     health: Arc<dyn HealthCheck>,
     is_releasable: bool,
-) -> io::Result<HealthAndMetricsHttpServer> {
+) -> io::Result<HealthServer> {
     let runtime = runtime::task::current_thread_runtime()?;
     let shutdown = CancellationToken::new();
     let thread_shutdown = shutdown.clone();
@@ -218,7 +215,7 @@ fn start(
         runtime.shutdown_timeout(METRICS_SHUTDOWN_TIMEOUT);
     })?;
 
-    Ok(HealthAndMetricsHttpServer {
+    Ok(HealthServer {
         address,
         shutdown,
         thread: Some(thread),
@@ -571,7 +568,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_nobody_asked_for_goes_to_whoever_was_told_to_use_it() {
+    fn a_default_port_is_released_to_a_server_configured_to_use_it() {
         let anywhere = "127.0.0.1:0".parse().unwrap();
         let by_default = serve_on_default_port(anywhere, Arc::new(StubHealthCheck)).unwrap();
         let port = by_default.address();

@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn every_address_means_both_families_and_ipv4_clients_keep_their_form() {
+    async fn the_wildcard_address_is_dual_stack_and_ipv4_clients_keep_ipv4_addresses() {
         for every in ["0.0.0.0:0", "[::]:0"] {
             let (listener, address) = bind(every.parse().unwrap()).unwrap();
             let listener = listener.register().unwrap();
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_somebody_uses_is_refused() {
+    fn binding_a_port_in_use_fails() {
         let (_taken, address) = bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let every = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), address.port());
         for wanted in [address, every] {

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_is_told_at_once_then_now_and_then_and_its_end_once() {
+    fn repeated_failures_are_logged_once_per_interval() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut outage = LogThrottle::default();
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_gets_time_to_start() {
+    fn failures_are_not_logged_while_a_peer_starts() {
         let start = Instant::now();
         let mut outage = LogThrottle::for_starting_peer(start);
         assert!(!outage.record_failure(start + START_GRACE, "refused"));
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn another_reason_is_told_soon_but_two_that_take_turns_fill_no_log() {
+    fn a_new_reason_is_logged_early_but_alternating_reasons_are_throttled() {
         let start = Instant::now();
         let mut outage = LogThrottle::default();
         let logged_at = (0..60)

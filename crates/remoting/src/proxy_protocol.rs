@@ -38,17 +38,17 @@ pub struct TrustedProxies(Arc<[IpNet]>);
 /// An entry in the list of trusted proxies that cannot be parsed.
 #[derive(Debug, thiserror::Error)]
 #[error("`{0}` is neither an IP address nor a network such as 10.0.0.0/8")]
-pub struct InvalidTrustedProxyAddress(String);
+pub struct InvalidProxyAddress(String);
 
 impl FromStr for TrustedProxies {
-    type Err = InvalidTrustedProxyAddress;
+    type Err = InvalidProxyAddress;
 
     fn from_str(list: &str) -> Result<Self, Self::Err> {
         let parse_network = |entry: &str| {
             let single_address = entry.parse::<IpAddr>().map(IpNet::from);
             single_address
                 .or_else(|_| entry.parse())
-                .map_err(|_| InvalidTrustedProxyAddress(entry.to_owned()))
+                .map_err(|_| InvalidProxyAddress(entry.to_owned()))
         };
         let entries = list
             .split(',')
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_header_that_has_begun_gets_a_few_seconds() {
+    async fn an_incomplete_proxy_header_times_out() {
         for beginning in [&b"PROXY TCP4 "[..], b"\r\n\r\n"] {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let balancer = TcpStream::connect(listener.local_addr().unwrap());

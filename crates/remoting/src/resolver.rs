@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_read_as_people_write_it() {
+    fn address_lists_accept_varied_separators_and_quotes() {
         for list in [
             "a:1;b:2",
             " a:1 , b:2; ",

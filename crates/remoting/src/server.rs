@@ -11,7 +11,7 @@ use protocol::{RemotingCommand, response_code};
 use runtime::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::connection::StateSharedByConnections;
+use crate::connection::SharedConnectionState;
 pub use crate::connection::{Connection, RemotingRequestView, RemotingService, ServerConfig};
 use crate::http;
 use crate::listen::canonical;
@@ -37,7 +37,7 @@ pub async fn serve<S: RemotingService>(
     shutdown: CancellationToken,
 ) -> io::Result<()> {
     let config = Arc::new(config);
-    let shared = Arc::new(StateSharedByConnections::default());
+    let shared = Arc::new(SharedConnectionState::default());
     let mut clients = ConnectionTaskSet::for_clients(config.max_connections);
     let mut reserved = ConnectionTaskSet::for_servers(MAX_RESERVED_CONNECTIONS);
 
@@ -84,7 +84,7 @@ fn spawn_connection<S: RemotingService>(
     mut stream: TcpStream,
     peer: SocketAddr,
     config: &Arc<ServerConfig>,
-    shared: &Arc<StateSharedByConnections>,
+    shared: &Arc<SharedConnectionState>,
     service: &Arc<S>,
 ) {
     let Admission {
@@ -190,7 +190,7 @@ async fn open(
     stream: &mut TcpStream,
     peer: SocketAddr,
     config: &ServerConfig,
-    shared: &Arc<StateSharedByConnections>,
+    shared: &Arc<SharedConnectionState>,
 ) -> Option<Arc<Connection>> {
     let local = canonical(stream.local_addr().ok()?);
     let client = match &config.proxy_protocol {
@@ -216,7 +216,7 @@ async fn serve_tcp<S: RemotingService>(
     stream: TcpStream,
     connection: &Arc<Connection>,
     config: &ServerConfig,
-    shared: &StateSharedByConnections,
+    shared: &SharedConnectionState,
     service: &S,
 ) {
     if let Err(error) = stream.set_nodelay(true) {

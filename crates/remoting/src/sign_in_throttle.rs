@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delays_begin_after_a_burst_have_a_limit_and_end() {
+    fn delays_start_after_a_burst_are_capped_and_decay() {
         let throttle = SignInThrottle::default();
         let now = Instant::now();
         for _ in 0..BURST {

@@ -9,7 +9,7 @@ use remoting::tls::{TlsContext, TlsSettings};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 #[test]
-fn a_certificate_that_changes_during_a_shortage_is_read_afterwards() {
+fn a_certificate_that_changes_while_descriptors_are_exhausted_is_reloaded_later() {
     let directory = tempfile::tempdir().unwrap();
     let certificate_path = directory.path().join("server.pem");
     let certificate = fs::read_to_string("tests/fixtures/tls/server.pem").unwrap();

@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_task_spawned_by_a_task_runs_after_those_that_were_ready_on_the_same_driver() {
+    async fn a_nested_spawn_runs_after_the_ready_tasks_on_the_same_driver() {
         let event_loop = EventLoop::default();
         let (polled, order) = mpsc::channel();
         let inner = event_loop.clone();
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_relieved_loop_has_timers_while_the_worker_that_polled_them_is_stuck() {
+    async fn relieve_keeps_timers_firing_while_a_worker_is_stuck() {
         for is_stuck_in_loop in [true, false] {
             let event_loop = EventLoop::default();
             let (unblock, blocked) = mpsc::channel();

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use controller::election::Controller;
-use controller::table::{BrokerGroupStateCompareAndSet, BrokerGroupStateTable};
-use protocol::controller::{ControllerBrokerGroupState, ElectionTimeout};
+use controller::table::{BrokerGroupStateTable, GroupStateChange};
+use protocol::controller::{BrokerGroupState, ElectionTimeout};
 
 /// The maximum size of the table as JSON, so that a log entry fits into a frame. A group takes
 /// about 600 bytes.
@@ -14,7 +14,7 @@ const MAX_TABLE_BYTES: usize = 4 * 1024 * 1024;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the controller's table is full: remove old groups with `mqadmin cleanBrokerMetadata`")]
-pub(super) struct BrokerGroupTableFullError;
+pub(super) struct TableFullError;
 
 /// A table that has been appended to the log but is not committed yet.
 struct TableProposal {
@@ -31,7 +31,7 @@ pub(super) struct ControllerLeaderState {
     leader_since: Duration,
     election_timeout: ElectionTimeout,
     /// Changes for the next entry, by group.
-    staged_changes_by_broker_name: BTreeMap<String, BrokerGroupStateCompareAndSet>,
+    staged_changes_by_broker_name: BTreeMap<String, GroupStateChange>,
     uncommitted_proposal: Option<TableProposal>,
     /// The size of all rows as JSON, with staged and proposed changes.
     table_json_bytes: usize,
@@ -41,7 +41,7 @@ pub(super) struct ControllerLeaderState {
     heartbeat_acked_at_by_follower: BTreeMap<u64, Duration>,
 }
 
-fn row_bytes(row: &ControllerBrokerGroupState) -> usize {
+fn row_bytes(row: &BrokerGroupState) -> usize {
     serde_json::to_vec(row).map_or(0, |json| json.len())
 }
 
@@ -87,7 +87,7 @@ impl ControllerLeaderState {
     /// Whether a response may extend the lease of this group's master. The next leader waits for
     /// the group's election timeout, which may be shorter than that of the name servers.
     pub(super) fn has_lease_for(&self, group: &str, now: Duration) -> bool {
-        let is_recent = |row: &ControllerBrokerGroupState| {
+        let is_recent = |row: &BrokerGroupState| {
             self.is_confirmed_within(row.election_timeout.leader_lease(), now)
         };
         self.committed_table.get(group).is_none_or(is_recent)
@@ -115,10 +115,7 @@ impl ControllerLeaderState {
     }
 
     /// Adds a change to the next entry. Its group must not be changing.
-    pub(super) fn stage(
-        &mut self,
-        change: BrokerGroupStateCompareAndSet,
-    ) -> Result<(), BrokerGroupTableFullError> {
+    pub(super) fn stage(&mut self, change: GroupStateChange) -> Result<(), TableFullError> {
         debug_assert!(!self.is_changing(&change.broker_name));
 
         let old_row_bytes = self
@@ -128,7 +125,7 @@ impl ControllerLeaderState {
         let new_row_bytes = change.state.as_ref().map_or(0, row_bytes);
         let table_bytes = self.table_json_bytes + new_row_bytes - old_row_bytes;
         if new_row_bytes > old_row_bytes && table_bytes > MAX_TABLE_BYTES {
-            return Err(BrokerGroupTableFullError);
+            return Err(TableFullError);
         }
 
         self.table_json_bytes = table_bytes;
@@ -173,10 +170,7 @@ impl ControllerLeaderState {
     pub(super) fn commit(
         &mut self,
         index: u64,
-    ) -> Vec<(
-        Option<ControllerBrokerGroupState>,
-        ControllerBrokerGroupState,
-    )> {
+    ) -> Vec<(Option<BrokerGroupState>, BrokerGroupState)> {
         let Some(proposal) = self
             .uncommitted_proposal
             .take_if(|proposal| proposal.raft_index <= index)
@@ -209,8 +203,8 @@ mod tests {
         ControllerLeaderState::new(1, BrokerGroupStateTable::default(), voters, timeout, ms(0))
     }
 
-    fn creation(group: &str, cluster: String) -> BrokerGroupStateCompareAndSet {
-        let state = ControllerBrokerGroupState {
+    fn creation(group: &str, cluster: String) -> GroupStateChange {
+        let state = BrokerGroupState {
             leaving_in_sync: Default::default(),
             cluster,
             broker_name: group.to_owned(),
@@ -228,7 +222,7 @@ mod tests {
                 time_ms: 0,
             },
         };
-        BrokerGroupStateCompareAndSet {
+        GroupStateChange {
             broker_name: group.to_owned(),
             expected_version: None,
             state: Some(state),
@@ -236,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lease_counts_from_the_sending_of_heartbeats_that_a_majority_has_answered() {
+    fn the_lease_starts_at_the_send_time_of_heartbeats_that_a_majority_acknowledged() {
         let mut leader = leadership(5, 2_000);
         leader.confirm(2, ms(300));
         assert!(!leader.has_lease(ms(300)) && !leader.is_cut_off(ms(300)));
@@ -277,10 +271,7 @@ mod tests {
         let mut leader = leadership(3, 2_000);
         let half = || "x".repeat(MAX_TABLE_BYTES / 2);
         leader.stage(creation("a", half())).unwrap();
-        assert_eq!(
-            leader.stage(creation("b", half())),
-            Err(BrokerGroupTableFullError)
-        );
+        assert_eq!(leader.stage(creation("b", half())), Err(TableFullError));
         assert!(!leader.is_changing("b"));
     }
 }

@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn compaction_keeps_the_last_applied_table_and_all_behind_it() {
+    fn compaction_keeps_the_last_applied_table_and_all_later_entries() {
         let directory = tempfile::tempdir().unwrap();
         let mut log = write(directory.path(), &["null", "{}", "{}", "null", "{}"]);
         let third = log.entry(3).unwrap();

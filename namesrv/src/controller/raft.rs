@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_raft::entry::{Membership, RaftEntryKind, RaftEntryLog as _};
-use broker_raft::gate::RaftProposalIndexAssigner;
+use broker_raft::gate::RaftProposalGate;
 use broker_raft::member::{
     LEADERLESS_ELECTION_TICKS, RaftMember, RaftMemberError, RaftRole, RaftSettings, TICK_MS,
     ticks_in,
 };
 use broker_raft::message::{RaftPeerMessage, RaftPeerMessageType};
 use bytes::Bytes;
-use protocol::controller::ControllerBrokerGroupState;
+use protocol::controller::BrokerGroupState;
 use remoting::LogThrottle;
 use runtime::sync::mpsc::{Receiver, RecvTimeoutError};
 use tokio::sync::mpsc;
@@ -22,8 +22,8 @@ use tokio::time::Instant;
 use super::leadership::ControllerLeaderState;
 use super::log::{self, ControllerRaftLog, ControllerStoreError, HardStateFile};
 use super::settings::ControllerSettings;
-use super::state::SharedControllerLeadershipState;
-use super::transport::{self, ControllerRaftThreadEvent};
+use super::state::SharedLeadership;
+use super::transport::{self, RaftThreadEvent};
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
 /// A leader is considered lost when it has been silent for this fraction of the election timeout.
@@ -36,7 +36,7 @@ const MAX_LOG_ENTRIES: usize = 32;
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ControllerRaftDriverError {
+pub(super) enum RaftDriverError {
     #[error(transparent)]
     Store(#[from] ControllerStoreError),
     #[error(transparent)]
@@ -45,7 +45,7 @@ pub(super) enum ControllerRaftDriverError {
     Member(RaftMemberError),
 }
 
-impl From<RaftMemberError> for ControllerRaftDriverError {
+impl From<RaftMemberError> for RaftDriverError {
     fn from(error: RaftMemberError) -> Self {
         match error {
             RaftMemberError::Io(error) => Self::Io(error),
@@ -56,11 +56,11 @@ impl From<RaftMemberError> for ControllerRaftDriverError {
 
 pub(super) struct ControllerRaftDriver {
     settings: Arc<ControllerSettings>,
-    shared: Arc<SharedControllerLeadershipState>,
+    shared: Arc<SharedLeadership>,
     /// The queue of outgoing messages for each other name server.
     outbox_by_peer_id: BTreeMap<u64, mpsc::Sender<Bytes>>,
     member: RaftMember<ControllerRaftLog, HardStateFile>,
-    proposal_sequencer: Arc<RaftProposalIndexAssigner>,
+    proposal_sequencer: Arc<RaftProposalGate>,
     /// Ticks since the last message of the leader.
     leader_silent_ticks: u64,
 }
@@ -68,14 +68,14 @@ pub(super) struct ControllerRaftDriver {
 impl ControllerRaftDriver {
     pub(super) fn open(
         settings: Arc<ControllerSettings>,
-        shared: Arc<SharedControllerLeadershipState>,
+        shared: Arc<SharedLeadership>,
         outboxes: BTreeMap<u64, mpsc::Sender<Bytes>>,
-    ) -> Result<Self, ControllerRaftDriverError> {
+    ) -> Result<Self, RaftDriverError> {
         let (log, hard_state_file, hard_state) =
             log::open(&settings.directory, settings.identity())?;
 
         // Only one entry is in flight, so the sequencer needs no limit.
-        let proposal_sequencer = Arc::new(RaftProposalIndexAssigner::new(u64::MAX));
+        let proposal_sequencer = Arc::new(RaftProposalGate::new(u64::MAX));
         let raft_settings = RaftSettings {
             id: settings.raft_id,
             // Addresses always come from the configuration.
@@ -113,7 +113,7 @@ impl ControllerRaftDriver {
 
     /// Runs until it is stopped. After a failure, such as a full disk, it restarts from the files,
     /// as a new process would.
-    pub(super) fn run(self, events: &Receiver<ControllerRaftThreadEvent>) {
+    pub(super) fn run(self, events: &Receiver<RaftThreadEvent>) {
         let settings = Arc::clone(&self.settings);
         let shared = Arc::clone(&self.shared);
         let outboxes = self.outbox_by_peer_id.clone();
@@ -142,7 +142,7 @@ impl ControllerRaftDriver {
             // Discard events during the pause, except for a request to stop.
             let restart_at = Instant::now() + RESTART_PAUSE;
             while let Some(remaining) = restart_at.checked_duration_since(Instant::now()) {
-                if let Ok(ControllerRaftThreadEvent::Stop) | Err(RecvTimeoutError::Disconnected) =
+                if let Ok(RaftThreadEvent::Stop) | Err(RecvTimeoutError::Disconnected) =
                     events.recv_timeout(remaining)
                 {
                     return;
@@ -153,19 +153,16 @@ impl ControllerRaftDriver {
     }
 
     /// Feeds events and ticks to the member until it is stopped or fails.
-    fn serve(
-        &mut self,
-        events: &Receiver<ControllerRaftThreadEvent>,
-    ) -> Result<(), ControllerRaftDriverError> {
+    fn serve(&mut self, events: &Receiver<RaftThreadEvent>) -> Result<(), RaftDriverError> {
         let mut next_tick = Instant::now();
         loop {
             match events.recv_timeout(next_tick.saturating_duration_since(Instant::now())) {
-                Ok(ControllerRaftThreadEvent::Message(message, frames, _permit)) => {
+                Ok(RaftThreadEvent::Message(message, frames, _permit)) => {
                     self.step(*message, &frames)?
                 }
-                Ok(ControllerRaftThreadEvent::PeerLost(id)) => self.member.peer_lost(id),
-                Ok(ControllerRaftThreadEvent::Wake) | Err(RecvTimeoutError::Timeout) => {}
-                Ok(ControllerRaftThreadEvent::Stop) | Err(RecvTimeoutError::Disconnected) => {
+                Ok(RaftThreadEvent::PeerLost(id)) => self.member.peer_lost(id),
+                Ok(RaftThreadEvent::Wake) | Err(RecvTimeoutError::Timeout) => {}
+                Ok(RaftThreadEvent::Stop) | Err(RecvTimeoutError::Disconnected) => {
                     return Ok(());
                 }
             }
@@ -233,7 +230,7 @@ impl ControllerRaftDriver {
 
     /// Publishes the state, proposes changes, sends messages and syncs the log, until all entries
     /// are durable.
-    fn finish_round(&mut self) -> Result<(), ControllerRaftDriverError> {
+    fn finish_round(&mut self) -> Result<(), RaftDriverError> {
         loop {
             self.publish()?;
             self.propose()?;
@@ -256,7 +253,7 @@ impl ControllerRaftDriver {
     }
 
     /// Makes the member's role and the committed table visible to the tasks that serve requests.
-    fn publish(&mut self) -> Result<(), ControllerRaftDriverError> {
+    fn publish(&mut self) -> Result<(), RaftDriverError> {
         let role = self.member.role();
         let applied = self.member.compactable();
         let is_leading = role.role == RaftRole::Leading;
@@ -317,7 +314,7 @@ impl ControllerRaftDriver {
     }
 
     /// Proposes the staged changes as one entry.
-    fn propose(&mut self) -> Result<(), ControllerRaftDriverError> {
+    fn propose(&mut self) -> Result<(), RaftDriverError> {
         if self.proposal_sequencer.check().is_err() {
             return Ok(());
         }
@@ -372,7 +369,7 @@ impl ControllerRaftDriver {
 }
 
 /// Logs a group's new master or, if the epoch is unchanged, its new set of in-sync replicas.
-fn log_change(old: Option<&ControllerBrokerGroupState>, row: &ControllerBrokerGroupState) {
+fn log_change(old: Option<&BrokerGroupState>, row: &BrokerGroupState) {
     let group = row.broker_name.escape_debug();
     if old.is_none_or(|old| old.epoch != row.epoch) {
         let master = row.member_name(row.master);

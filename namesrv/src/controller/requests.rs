@@ -12,7 +12,7 @@ use bytes::BytesMut;
 use controller::election::{
     ControllerAdminError, HeartbeatRejectionReason, MasterPromotionOutcome,
 };
-use controller::table::BrokerGroupStateCompareAndSet;
+use controller::table::GroupStateChange;
 use protocol::body::BrokerMemberGroup;
 use protocol::controller::admin::{
     BrokerReplicasInfo, CleanControllerBrokerDataRequestHeader, ElectMasterRequestHeader,
@@ -20,7 +20,7 @@ use protocol::controller::admin::{
     ReplicasInfo, SyncStateSet,
 };
 use protocol::controller::{
-    BrokerGroupFailoverStatus, ControllerBrokerGroupState, FORWARD_TO, ReplicaActivityInEpoch,
+    BrokerGroupFailoverStatus, BrokerGroupState, FORWARD_TO, ReplicaActivityInEpoch,
     ReplicaHeartbeat, ReplicaId,
 };
 use protocol::{RemotingCommand, request_code as request, response_code as response};
@@ -34,10 +34,10 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::leadership::{BrokerGroupTableFullError, ControllerLeaderState};
+use super::leadership::{ControllerLeaderState, TableFullError};
 use super::settings::{ControllerPeer, ControllerSettings};
-use super::state::SharedControllerLeadershipState;
-use super::transport::{self, ControllerRaftThreadEvent, IDENTITY_FIELD};
+use super::state::SharedLeadership;
+use super::transport::{self, IDENTITY_FIELD, RaftThreadEvent};
 
 /// The requests that anyone may send. Like route queries, they reveal addresses and change nothing.
 const READS: [i32; 4] = [
@@ -97,7 +97,7 @@ enum ControllerRequestError {
     #[error(transparent)]
     Group(#[from] ControllerAdminError),
     #[error(transparent)]
-    Full(#[from] BrokerGroupTableFullError),
+    Full(#[from] TableFullError),
 }
 
 use ControllerRequestError::{NoLeader, NotLeader, OutcomeUnknown};
@@ -140,9 +140,9 @@ pub(crate) struct ControllerConnectionState {
 }
 
 /// The service of the controller's port.
-pub(super) struct ControllerRemotingService(pub(super) Arc<ControllerRequestProcessor>);
+pub(super) struct ControllerService(pub(super) Arc<ControllerRequestProcessor>);
 
-impl RemotingService for ControllerRemotingService {
+impl RemotingService for ControllerService {
     type ConnectionState = ControllerConnectionState;
 
     fn request(
@@ -165,15 +165,15 @@ impl RemotingService for ControllerRemotingService {
             let _ = self
                 .0
                 .raft_thread_events
-                .send(ControllerRaftThreadEvent::PeerLost(peer));
+                .send(RaftThreadEvent::PeerLost(peer));
         }
     }
 }
 
 pub(crate) struct ControllerRequestProcessor {
     settings: Arc<ControllerSettings>,
-    pub(super) shared: Arc<SharedControllerLeadershipState>,
-    pub(super) raft_thread_events: Sender<ControllerRaftThreadEvent>,
+    pub(super) shared: Arc<SharedLeadership>,
+    pub(super) raft_thread_events: Sender<RaftThreadEvent>,
     tls: Arc<TlsContext>,
     /// The client for forwarded requests. They keep their sender's signature, because a name server
     /// signs only its own requests.
@@ -194,8 +194,8 @@ pub(crate) struct ControllerRequestProcessor {
 impl ControllerRequestProcessor {
     pub(super) fn new(
         settings: Arc<ControllerSettings>,
-        shared: Arc<SharedControllerLeadershipState>,
-        events: Sender<ControllerRaftThreadEvent>,
+        shared: Arc<SharedLeadership>,
+        events: Sender<RaftThreadEvent>,
         tls: Arc<TlsContext>,
         client: RemotingClient,
         shutdown: CancellationToken,
@@ -479,7 +479,7 @@ impl ControllerRequestProcessor {
         }
 
         let permit = reserve(&self.pending_raft_message_permits, view)?;
-        let event = ControllerRaftThreadEvent::Message(Box::new(message), frames, permit);
+        let event = RaftThreadEvent::Message(Box::new(message), frames, permit);
         self.raft_thread_events.send(event).map_err(|_| NoLeader)?;
         Ok(from)
     }
@@ -542,15 +542,9 @@ impl ControllerRequestProcessor {
     }
 
     /// Stages a change, and wakes the Raft thread to propose it.
-    fn stage(
-        &self,
-        leader: &mut ControllerLeaderState,
-        change: BrokerGroupStateCompareAndSet,
-    ) -> Result<()> {
+    fn stage(&self, leader: &mut ControllerLeaderState, change: GroupStateChange) -> Result<()> {
         leader.stage(change)?;
-        let _ = self
-            .raft_thread_events
-            .send(ControllerRaftThreadEvent::Wake);
+        let _ = self.raft_thread_events.send(RaftThreadEvent::Wake);
         Ok(())
     }
 
@@ -783,7 +777,7 @@ fn row_of<'a>(
     leader: &'a ControllerLeaderState,
     cluster: &str,
     group: &str,
-) -> Result<Option<&'a ControllerBrokerGroupState>> {
+) -> Result<Option<&'a BrokerGroupState>> {
     match leader.committed_table.get(group) {
         Some(row) if !cluster.is_empty() && row.cluster != cluster => Err(invalid(format!(
             "{group} belongs to the cluster {}",
@@ -794,11 +788,7 @@ fn row_of<'a>(
 }
 
 /// Whether the master in `row` has reported that it leads in the row's epoch and session.
-fn has_taken_over(
-    leader: &ControllerLeaderState,
-    row: &ControllerBrokerGroupState,
-    now: Duration,
-) -> bool {
+fn has_taken_over(leader: &ControllerLeaderState, row: &BrokerGroupState, now: Duration) -> bool {
     let groups = leader.master_elector.status(&leader.committed_table, now);
     let master = groups
         .iter()
@@ -814,10 +804,7 @@ fn has_taken_over(
 }
 
 /// The response to a successful election, with the group's new state.
-fn elect_master_response(
-    row: ControllerBrokerGroupState,
-    estimated_loss: Option<String>,
-) -> RemotingCommand {
+fn elect_master_response(row: BrokerGroupState, estimated_loss: Option<String>) -> RemotingCommand {
     let header = ElectMasterResponseHeader {
         estimated_loss,
         ..master_header(&row)
@@ -839,7 +826,7 @@ fn elect_master_response(
     success().with_header(&header).json_body(&body)
 }
 
-fn master_header(row: &ControllerBrokerGroupState) -> ElectMasterResponseHeader {
+fn master_header(row: &BrokerGroupState) -> ElectMasterResponseHeader {
     let master = row.members.get(&row.master);
     ElectMasterResponseHeader {
         master_broker_id: row.master,

@@ -12,7 +12,7 @@ use remoting::Credentials;
 /// A configuration key of the controller has an invalid value.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{key}: {reason}")]
-pub struct InvalidControllerConfigKey {
+pub struct ControllerConfigError {
     key: &'static str,
     reason: String,
 }
@@ -51,7 +51,7 @@ pub(crate) struct ControllerSettings {
 
 impl ControllerSettings {
     /// Validates the controller's keys. Returns `None` if `enableControllerInNamesrv` is off.
-    pub(crate) fn read(config: &NamesrvConfig) -> Result<Option<Self>, InvalidControllerConfigKey> {
+    pub(crate) fn read(config: &NamesrvConfig) -> Result<Option<Self>, ControllerConfigError> {
         if !config.enable_controller_in_namesrv {
             return Ok(None);
         }
@@ -62,7 +62,7 @@ impl ControllerSettings {
             .zip(&peers_by_name)
             .find(|(_, (name, _))| *name == self_id);
         let Some((raft_id, (_, &(_, port)))) = self_entry else {
-            return Err(InvalidControllerConfigKey {
+            return Err(ControllerConfigError {
                 key: "controllerDLegerSelfId",
                 reason: format!("expected an id of controllerDLegerPeers, found `{self_id}`"),
             });
@@ -108,15 +108,13 @@ impl ControllerSettings {
 }
 
 /// Reads `electionTimeoutMs` and checks its range.
-fn read_election_timeout(
-    config: &NamesrvConfig,
-) -> Result<ElectionTimeout, InvalidControllerConfigKey> {
+fn read_election_timeout(config: &NamesrvConfig) -> Result<ElectionTimeout, ControllerConfigError> {
     let range = MIN_ELECTION_TIMEOUT_MS..=MAX_ELECTION_TIMEOUT_MS;
     match u32::try_from(config.election_timeout_ms) {
         Ok(millis) if range.contains(&i64::from(millis)) => {
             Ok(ElectionTimeout::from_millis(millis))
         }
-        _ => Err(InvalidControllerConfigKey {
+        _ => Err(ControllerConfigError {
             key: "electionTimeoutMs",
             reason: format!("expected {} to {}", range.start(), range.end()),
         }),
@@ -124,7 +122,7 @@ fn read_election_timeout(
 }
 
 /// Reads the authorized accounts. The second account takes effect only if the first is set.
-fn read_accounts(config: &NamesrvConfig) -> Result<Vec<Credentials>, InvalidControllerConfigKey> {
+fn read_accounts(config: &NamesrvConfig) -> Result<Vec<Credentials>, ControllerConfigError> {
     let first = parse_account(
         "innerClientAuthenticationCredentials",
         &config.inner_client_authentication_credentials,
@@ -146,8 +144,8 @@ fn read_accounts(config: &NamesrvConfig) -> Result<Vec<Credentials>, InvalidCont
 }
 
 /// Parses `controllerDLegerPeers` into the address and port of each peer, by name.
-fn parse_peers(list: &str) -> Result<BTreeMap<String, (String, u16)>, InvalidControllerConfigKey> {
-    let invalid = |reason| InvalidControllerConfigKey {
+fn parse_peers(list: &str) -> Result<BTreeMap<String, (String, u16)>, ControllerConfigError> {
+    let invalid = |reason| ControllerConfigError {
         key: "controllerDLegerPeers",
         reason,
     };
@@ -184,14 +182,14 @@ fn parse_peer(entry: &str) -> Option<(&str, &str, u16)> {
 fn parse_account(
     key: &'static str,
     text: &RedactedString,
-) -> Result<Option<Credentials>, InvalidControllerConfigKey> {
+) -> Result<Option<Credentials>, ControllerConfigError> {
     if text.0.is_empty() {
         return Ok(None);
     }
     match serde_json::from_str::<Credentials>(&text.0) {
         Ok(user) if !user.access_key.is_empty() && !user.secret_key.is_empty() => Ok(Some(user)),
         // Drop the parser's error, because it would quote the secret.
-        _ => Err(InvalidControllerConfigKey {
+        _ => Err(ControllerConfigError {
             key,
             reason: r#"expected {"accessKey":"…","secretKey":"…"}"#.to_owned(),
         }),
@@ -224,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_names_its_key_and_no_secret() {
+    fn a_config_error_names_its_key_but_no_secret() {
         for (peers, account, expected) in [
             ("", "", "controllerDLegerPeers: expected 1 to 16"),
             ("n1-host", "", "controllerDLegerPeers: `n1-host` is not"),

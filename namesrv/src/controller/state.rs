@@ -24,7 +24,7 @@ const ELECTION_REASONS: [ElectionReason; 7] = [
 ];
 
 #[derive(Default)]
-pub(super) struct ControllerLeadershipState {
+pub(super) struct LeadershipState {
     pub(super) term: u64,
     /// The Raft id of the leader that this name server follows.
     pub(super) followed_leader_id: Option<u64>,
@@ -34,7 +34,7 @@ pub(super) struct ControllerLeadershipState {
     pub(super) master_elections_by_reason: BTreeMap<String, u64>,
 }
 
-impl ControllerLeadershipState {
+impl LeadershipState {
     /// The leader's state, if this name server leads and holds the lease.
     pub(super) fn confirmed(&self, now: Duration) -> Option<&ControllerLeaderState> {
         self.leadership
@@ -43,19 +43,19 @@ impl ControllerLeadershipState {
     }
 }
 
-pub(super) struct SharedControllerLeadershipState {
+pub(super) struct SharedLeadership {
     /// This lock is never held during I/O, so a slow disk delays only the groups that are changing.
-    pub(super) state: Mutex<ControllerLeadershipState>,
+    pub(super) state: Mutex<LeadershipState>,
     /// Notified after each round of the Raft thread, so at least once per tick.
     pub(super) raft_loop_iteration_ended: Notify,
     started: Instant,
 }
 
-impl SharedControllerLeadershipState {
+impl SharedLeadership {
     pub(super) fn new() -> Self {
-        let state = ControllerLeadershipState {
+        let state = LeadershipState {
             master_elections_by_reason: ELECTION_REASONS.map(|r| (r.to_string(), 0)).into(),
-            ..ControllerLeadershipState::default()
+            ..LeadershipState::default()
         };
         Self {
             state: Mutex::new(state),

@@ -29,7 +29,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// What wakes the Raft thread.
-pub(super) enum ControllerRaftThreadEvent {
+pub(super) enum RaftThreadEvent {
     /// A message, the frames of its entries, and its share of the limit of waiting messages.
     Message(Box<RaftPeerMessage>, Bytes, OwnedSemaphorePermit),
     /// A connection to or from this peer has failed.
@@ -68,7 +68,7 @@ pub(super) struct RaftPeerSender {
     pub(super) peer: ControllerPeer,
     pub(super) controller_identity: String,
     pub(super) client: RemotingClient,
-    pub(super) raft_thread_events: Sender<ControllerRaftThreadEvent>,
+    pub(super) raft_thread_events: Sender<RaftThreadEvent>,
 }
 
 impl RaftPeerSender {
@@ -101,7 +101,7 @@ impl RaftPeerSender {
             }
             let _ = self
                 .raft_thread_events
-                .send(ControllerRaftThreadEvent::PeerLost(self.peer_raft_id));
+                .send(RaftThreadEvent::PeerLost(self.peer_raft_id));
 
             // Discard the messages that were queued during the failure, because they are stale.
             while bodies.try_recv().is_ok() {}

@@ -82,12 +82,7 @@ impl TestBroker {
     }
 }
 
-fn leave(
-    routes: &mut RouteInfoManager,
-    name: &str,
-    id: i64,
-    addr: &str,
-) -> Vec<MinBrokerIdChangeNotification> {
+fn leave(routes: &mut RouteInfoManager, name: &str, id: i64, addr: &str) -> Vec<MinBrokerIdChange> {
     let u = BrokerUnregistration {
         cluster: "c".to_owned(),
         broker_name: name.to_owned(),
@@ -113,7 +108,7 @@ fn perm(routes: &RouteInfoManager, topic: &str) -> i32 {
 }
 
 #[test]
-fn a_master_brings_its_topics_and_a_slave_learns_its_master() {
+fn a_master_registers_its_topics_and_a_slave_learns_its_master() {
     let mut routes = RouteInfoManager::default();
     assert_eq!(
         broker("b", 0, "1:1", &["T"]).into(&mut routes),
@@ -190,7 +185,7 @@ fn an_id_held_with_a_greater_state_version_is_not_taken_over() {
 }
 
 #[test]
-fn a_lone_topic_of_an_unknown_broker_is_refused_and_of_a_known_one_taken() {
+fn a_single_topic_table_is_accepted_only_from_a_known_broker() {
     let mut routes = RouteInfoManager::default();
     assert_eq!(
         broker("b", 0, "1:1", &["T"]).only("T").into(&mut routes),
@@ -221,7 +216,7 @@ fn a_lone_topic_of_an_unknown_broker_is_refused_and_of_a_known_one_taken() {
 }
 
 #[test]
-fn entries_change_only_with_the_data_version_or_when_unknown() {
+fn routes_are_updated_only_for_a_new_data_version_or_an_unknown_topic() {
     let mut routes = RouteInfoManager::default();
     broker("b", 0, "1:1", &["T"]).into(&mut routes).unwrap();
     assert_eq!(routes.wipe_write_perm("b"), 2);
@@ -271,7 +266,7 @@ fn a_version_is_new_when_it_differs_whatever_the_brokers_clock_says() {
 }
 
 #[test]
-fn only_a_whole_table_deletes_topics_and_only_when_asked() {
+fn only_a_full_registration_deletes_topics_and_only_if_enabled() {
     let delete = RouteInfoManagerOptions {
         delete_topic_with_registration: true,
         ..RouteInfoManagerOptions::default()
@@ -312,7 +307,7 @@ fn only_a_whole_table_deletes_topics_and_only_when_asked() {
 }
 
 #[test]
-fn a_whole_table_in_parts_deletes_what_lies_between_their_names() {
+fn a_split_registration_deletes_missing_topics_within_each_parts_range() {
     let delete = RouteInfoManagerOptions {
         delete_topic_with_registration: true,
         ..RouteInfoManagerOptions::default()
@@ -325,7 +320,7 @@ fn a_whole_table_in_parts_deletes_what_lies_between_their_names() {
     let part = |after: Option<&str>, up_to: Option<&str>, topics: &[&str], version: i64| {
         let mut part = broker("a", 0, "1:1", topics).version(version);
         part.0.topics.retain(|t, _| topics.contains(&t.as_str()));
-        part.0.covered_topic_name_range = Some(RegistrationTopicNameRange {
+        part.0.covered_topic_name_range = Some(TopicNameRange {
             after: after.map(str::to_owned),
             up_to: up_to.map(str::to_owned),
         });
@@ -350,7 +345,7 @@ fn a_whole_table_in_parts_deletes_what_lies_between_their_names() {
 }
 
 #[test]
-fn the_last_address_takes_the_broker_its_cluster_and_its_topics_along() {
+fn unregistering_the_last_address_removes_the_broker_its_cluster_and_its_topics() {
     let mut routes = RouteInfoManager::default();
     broker("b", 0, "1:1", &["T"]).into(&mut routes).unwrap();
     broker("b", 1, "2:1", &["T"]).into(&mut routes).unwrap();
@@ -459,7 +454,7 @@ fn an_acting_master_may_be_read_from_but_not_written_to() {
 }
 
 #[test]
-fn an_old_slave_alone_brings_no_topics() {
+fn a_slave_that_cannot_act_as_master_registers_no_topics() {
     let mut routes = RouteInfoManager::default();
     broker("b", 1, "2:1", &["T"]).into(&mut routes).unwrap();
     assert!(route(&routes, "T").is_none());
@@ -535,7 +530,7 @@ fn a_connection_that_closes_late_leaves_a_newer_registration_alone() {
 }
 
 #[test]
-fn a_changed_smallest_id_is_told_to_the_others() {
+fn members_are_notified_when_the_min_broker_id_changes() {
     let mut routes = RouteInfoManager::default();
     broker("b", 1, "2:1", &["T"])
         .connection(2)
@@ -619,7 +614,7 @@ fn topic_lists() {
 }
 
 #[test]
-fn a_single_topic_registration_takes_only_known_brokers() {
+fn a_single_topic_registration_accepts_only_known_brokers() {
     let mut routes = RouteInfoManager::default();
     broker("b", 0, "1:1", &["T"]).into(&mut routes).unwrap();
     let queue = |name: &str| QueueData {
@@ -706,7 +701,7 @@ proptest::proptest! {
 }
 
 #[test]
-fn a_living_broker_that_loses_its_place_to_another_one_is_named() {
+fn a_live_broker_whose_id_is_taken_by_another_is_reported() {
     let mut routes = RouteInfoManager::default();
     let replaced = |routes: &mut RouteInfoManager, broker: TestBroker| {
         broker.into(routes).unwrap().replaced_broker_addr
@@ -744,7 +739,7 @@ fn a_late_registration_does_not_bind_a_broker_to_its_old_connection() {
 }
 
 #[test]
-fn a_group_that_leaves_is_missing_unless_it_was_closed_first() {
+fn an_unregistered_group_is_reported_missing_unless_it_was_closed_first() {
     let mut routes = RouteInfoManager::default();
     let open = || broker("open", 0, "1:1", &["T"]);
     open().into(&mut routes).unwrap();
@@ -767,7 +762,7 @@ fn a_group_that_leaves_is_missing_unless_it_was_closed_first() {
 }
 
 #[test]
-fn limits_keep_new_brokers_and_routes_out_and_known_ones_in() {
+fn limits_reject_new_brokers_and_routes_but_keep_known_ones() {
     let routes = &mut RouteInfoManager::default();
     let limits = RouteInfoManagerOptions {
         max_brokers: 2,

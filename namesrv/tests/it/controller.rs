@@ -10,8 +10,8 @@ use harness::{TIMEOUT, admin_client_on, apply, eventually, free_port, simulated_
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::controller::admin::{CleanControllerBrokerDataRequestHeader, SyncStateSet};
 use protocol::controller::{
-    ControllerBrokerGroupState, ElectionReason, ElectionTimeout, ReplicaActivityInEpoch,
-    ReplicaAddresses, ReplicaHeartbeat, ReplicaHeartbeatResponse,
+    BrokerGroupState, ElectionReason, ElectionTimeout, ReplicaActivityInEpoch, ReplicaAddresses,
+    ReplicaHeartbeat, ReplicaHeartbeatResponse,
 };
 use protocol::{RemotingCommand, request_code as request, response_code as response};
 use remoting::sign_in_throttle::{BURST, INTERVAL};
@@ -126,7 +126,7 @@ impl TestController {
     }
 
     /// Reads the group's row from the leader.
-    async fn row(&self) -> Option<ControllerBrokerGroupState> {
+    async fn row(&self) -> Option<BrokerGroupState> {
         let groups = async || {
             self.admin(self.leader().await)
                 .controller_groups()
@@ -137,7 +137,7 @@ impl TestController {
     }
 
     /// Waits until this peer has the row on disk and the leader knows that it does.
-    async fn await_copy(&self, peer: usize, row: &ControllerBrokerGroupState) {
+    async fn await_copy(&self, peer: usize, row: &BrokerGroupState) {
         let row = serde_json::to_string(row).unwrap().replace('"', "\\\"");
         let state = self.peers[peer].log_file().with_file_name("state");
         eventually("a copy of the row", async || {
@@ -149,7 +149,7 @@ impl TestController {
         .await;
     }
 
-    async fn await_copies(&self, row: &ControllerBrokerGroupState) {
+    async fn await_copies(&self, row: &BrokerGroupState) {
         for peer in 0..self.peers.len() {
             self.await_copy(peer, row).await;
         }
@@ -192,7 +192,7 @@ impl TestMember {
     }
 
     /// Sends a heartbeat to the leader, and does what the response says.
-    async fn beat(&mut self, controller: &TestController) -> Option<ControllerBrokerGroupState> {
+    async fn beat(&mut self, controller: &TestController) -> Option<BrokerGroupState> {
         let answered = eventually("a response to a heartbeat", async || {
             let leader = &controller.peers[controller.leader().await];
             Some(self.send(&leader.address).await).filter(RemotingCommand::is_success)
@@ -219,14 +219,10 @@ impl TestMember {
     }
 
     /// Proposes a new in-sync set, as a master does.
-    async fn propose(
-        &mut self,
-        controller: &TestController,
-        set: &[u64],
-    ) -> ControllerBrokerGroupState {
+    async fn propose(&mut self, controller: &TestController, set: &[u64]) -> BrokerGroupState {
         let set = BTreeSet::from_iter(set.iter().copied());
         self.report.proposed_in_sync = Some(set.clone());
-        let is_done = |row: &ControllerBrokerGroupState| row.in_sync == set;
+        let is_done = |row: &BrokerGroupState| row.in_sync == set;
         eventually("a new set", async || {
             self.beat(controller).await.filter(is_done)
         })
@@ -248,7 +244,7 @@ async fn keep_beating<const N: usize>(controller: &TestController, mut all: [&mu
 }
 
 /// Sets up a group with member 1 as master and member 2 in sync.
-async fn pair(controller: &TestController) -> (TestMember, TestMember, ControllerBrokerGroupState) {
+async fn pair(controller: &TestController) -> (TestMember, TestMember, BrokerGroupState) {
     let mut master = TestMember::new(controller, 1, 2);
     let mut slave = TestMember::new(controller, 2, 2);
     eventually("the first election", async || {
@@ -298,7 +294,7 @@ async fn a_frozen_leader_is_replaced_and_confirms_nothing_when_it_wakes() {
     .await;
     assert!(frozen.elapsed() < Duration::from_secs(5));
     slave.report.activity = ReplicaActivityInEpoch::MasterSilent;
-    let is_new = |row: &ControllerBrokerGroupState| row.master == 2;
+    let is_new = |row: &BrokerGroupState| row.master == 2;
     eventually("a new master", async || {
         slave.beat(&controller).await.filter(is_new)
     })
@@ -401,7 +397,7 @@ async fn without_a_majority_nothing_is_confirmed_and_routes_are_served() {
 }
 
 #[apply(simulated_test!)]
-async fn heartbeats_write_nothing_and_a_closed_connection_counts_at_once() {
+async fn heartbeats_write_nothing_and_a_closed_connection_is_detected_immediately() {
     let controller = TestController::start(1).await;
     let (mut master, mut slave, _) = pair(&controller).await;
     let peer = &controller.peers[0];
@@ -549,7 +545,7 @@ async fn a_member_that_is_behind_is_promoted_only_with_a_loss_and_stopped_ones_a
 }
 
 #[apply(simulated_test!)]
-async fn with_an_account_only_its_owner_changes_anything() {
+async fn with_an_account_configured_changes_require_its_credentials() {
     // For the new account, the name servers have only the derived credentials.
     let account = |user: &str| {
         let (name, secret) = match (user.to_owned(), format!("hidden-{user}")) {
@@ -630,7 +626,7 @@ async fn with_an_account_only_its_owner_changes_anything() {
 }
 
 #[apply(simulated_test!)]
-async fn another_list_of_peers_is_refused_on_the_network_and_at_the_start() {
+async fn a_different_peer_list_is_rejected_over_the_network_and_at_startup() {
     let mut controller = TestController::start(1).await;
     controller.leader().await;
     let admin = controller.admin(0);

@@ -173,7 +173,7 @@ async fn a_route_appears_and_vanishes_with_its_broker() {
 }
 
 #[tokio::test]
-async fn a_wrong_checksum_and_a_lone_topic_are_refused() {
+async fn registrations_with_a_wrong_checksum_or_a_single_topic_are_rejected() {
     let f = TestNameServer::start(|_| {}).await;
     let mut command = registration("b", 0, "1:1", &["T"]);
     command
@@ -268,7 +268,7 @@ async fn data_versions_tell_whether_to_register_again() {
 }
 
 #[tokio::test]
-async fn order_topics_live_on_disk_and_show_in_routes() {
+async fn order_topics_are_persisted_and_appear_in_routes() {
     let f = TestNameServer::start(|c| c.order_message_enable = true).await;
     let kv = |code: i32| {
         RemotingCommand::request(code)
@@ -390,7 +390,7 @@ async fn configuration_is_shown_changed_and_guarded() {
 }
 
 #[tokio::test]
-async fn zones_keep_to_themselves() {
+async fn zone_mode_returns_only_the_brokers_of_the_clients_zone() {
     let f = TestNameServer::start(|_| {}).await;
     f.ask(registration("a", 0, "1:1", &["T"]).with_ext("__ZONE_NAME", "west"))
         .await;
@@ -422,7 +422,7 @@ async fn zones_keep_to_themselves() {
 }
 
 #[tokio::test]
-async fn a_name_server_may_be_told_to_wait_for_its_brokers() {
+async fn a_name_server_can_be_configured_to_wait_for_its_brokers() {
     let f = TestNameServer::start(|c| c.need_wait_for_service = true).await;
     f.ask(registration("b", 0, "1:1", &["T"])).await;
     let reply = f.route("T").await;
@@ -436,7 +436,7 @@ async fn a_name_server_may_be_told_to_wait_for_its_brokers() {
 /// A client of a listener gets the addresses that it can reach, while another client gets the
 /// brokers' own addresses.
 #[tokio::test]
-async fn clients_outside_get_other_addresses() {
+async fn external_clients_get_the_addresses_of_their_listener() {
     let port = harness::free_port();
     let other = harness::free_port();
     let secured = harness::free_port();
@@ -535,7 +535,7 @@ fn get(address: SocketAddr, path: &str) -> String {
 }
 
 #[tokio::test]
-async fn the_default_port_of_probes_keeps_no_other_name_server_from_starting() {
+async fn a_default_probe_port_in_use_does_not_prevent_startup() {
     let free = std::net::TcpListener::bind("127.0.0.1:0")
         .unwrap()
         .local_addr()
@@ -587,7 +587,7 @@ async fn probes_and_metrics() {
 }
 
 #[tokio::test]
-async fn a_port_in_use_is_one_clear_line() {
+async fn a_port_in_use_gives_a_one_line_error() {
     let f = TestNameServer::start(|_| {}).await;
     let mut second = config(f.directory.path());
     second.listen_port = f.server.address().port();
@@ -604,7 +604,7 @@ async fn a_port_in_use_is_one_clear_line() {
 }
 
 #[test]
-fn the_program_says_what_scripts_wait_for_and_stops_on_a_signal() {
+fn the_program_prints_boot_success_and_stops_on_a_signal() {
     use std::io::BufRead as _;
     let directory = tempfile::tempdir().unwrap();
     let conf = directory.path().join("namesrv.conf");
@@ -645,7 +645,7 @@ fn the_program_says_what_scripts_wait_for_and_stops_on_a_signal() {
 }
 
 #[test]
-fn the_program_reports_wrong_use_and_failure_differently() {
+fn the_program_reports_usage_errors_and_failures_differently() {
     let run = |args: &[&str]| {
         std::process::Command::new(env!("CARGO_BIN_EXE_mqnamesrv"))
             .args(args)

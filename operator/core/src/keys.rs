@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn values_that_cannot_be() {
+    fn invalid_values_are_rejected() {
         for (name, value, says) in [
             ("fileReservedTime", "soon", Some("a whole number of hours")),
             ("fileReservedTime", "48", None),

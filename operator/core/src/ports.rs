@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn brokers_use_each_port_behind_the_first_one_once() {
+    fn brokers_use_each_port_after_the_first_one_once() {
         for ports_per_group in [3, 9, 27] {
             let listener = json!({"name": "a", "type": "NodePort", "firstPort": 30_000, "portsPerGroup": ports_per_group});
             let listener = serde_json::from_value(listener).unwrap();

@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_the_user_wrote_about_pods_counts() {
+    fn only_pod_settings_that_the_user_wrote_are_hashed() {
         let plain = hash_of(json!({"mode": "multi-master"}));
         for same in [
             json!({"mode": "multi-master", "paused": true, "broker": {"groups": 7, "storage": {"size": "9Gi"}}, "nameServer": {"replicas": 3}}),

@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn one_cluster_after_the_other() {
+    fn clusters_are_updated_one_after_the_other() {
         let says = |name: &str, all: &[UpgradeQueueEntry]| {
             queue_blocker("shop", name, all).map(|w| w.message)
         };

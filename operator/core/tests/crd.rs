@@ -17,7 +17,7 @@ fn the_committed_definitions_are_the_generated_ones() {
 }
 
 #[test]
-fn a_client_side_apply_can_hold_two_versions() {
+fn crds_are_small_enough_for_client_side_apply_with_two_versions() {
     for crd in api::crds() {
         let size = serde_json::to_vec(&crd).unwrap().len();
         assert!(size < api::MAX_CRD_BYTES / 2, "{size} bytes");
@@ -79,7 +79,7 @@ fn every_string_and_list_of_ours_is_bounded() {
 }
 
 #[test]
-fn no_field_keeps_a_null() {
+fn no_field_is_nullable() {
     fn walk(path: &str, schema: &serde_json::Value, kept: &mut Vec<String>) {
         if schema["nullable"] == true {
             kept.push(path.to_owned());

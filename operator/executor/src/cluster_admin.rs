@@ -675,7 +675,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_master_says_of_its_slaves() {
+    fn ha_status_becomes_replication_status() {
         let status = HARuntimeInfo {
             master: true,
             master_commit_log_max_offset: 100,
@@ -696,7 +696,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leads_says_so_itself() {
+    fn a_leader_is_recognized_by_its_own_report() {
         let mut status = DLedgerStatus {
             self_id: "n1".to_owned(),
             leader_id: "n1".to_owned(),
@@ -715,7 +715,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broker_is_known_by_its_address_under_whatever_id() {
+    fn a_registered_broker_is_found_by_address_under_any_id() {
         let mut table = ClusterInfo::default();
         let group = table
             .broker_addr_table

@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_counts_of_a_topic() {
+    fn topic_summary_keeps_the_relevant_settings() {
         let mut fifo = TopicConfig::new("t", 4, 6);
         let plain = TopicSummary {
             write_queues: 4,

@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_check_is_passed_when_our_containers_have_ended_well() {
+    fn an_image_check_passes_when_our_containers_exit_successfully() {
         let outcome = |states: &[(&str, Value)]| {
             let statuses = Vec::from_iter(states.iter().map(|(name, state)| {
                 json!({"name": name, "image": "", "imageID": "", "ready": false, "restartCount": 0, "state": state})

@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_warning_about_the_pod_counts() {
+    fn the_newest_warning_about_the_pod_is_reported() {
         let event = |kind: &str, at: &str, message: &str| -> Event {
             serde_json::from_value(json!({"metadata": {}, "involvedObject": {"kind": kind},
                 "lastTimestamp": format!("2026-01-01T00:{at}:00Z"), "message": message}))

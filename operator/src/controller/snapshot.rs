@@ -677,7 +677,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_seen_of_a_pod() {
+    fn a_pod_is_converted_to_its_observed_state() {
         let well = observed_pod(&pod(
             json!({"conditions": [{"type": "Ready", "status": "True"}]}),
         ));
@@ -690,7 +690,7 @@ mod tests {
     }
 
     #[test]
-    fn what_counts_as_trouble() {
+    fn failure_reasons_of_pods() {
         let waiting = |reason: &str, message: Value| {
             pod(json!({"containerStatuses": [{
                 "name": "broker", "image": "", "imageID": "", "ready": false, "restartCount": 3,
@@ -753,7 +753,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_its_node_does_not_let_go() {
+    fn a_pod_stuck_in_terminating_is_reported() {
         let deleted = |due: &str, finalizers: Value| -> Pod {
             serde_json::from_value(json!({"metadata": {"name": "demo-broker-0-0", "deletionTimestamp": due, "finalizers": finalizers},
                 "spec": {"nodeName": "node7", "containers": []}}))

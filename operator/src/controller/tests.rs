@@ -166,7 +166,7 @@ async fn nothing_is_written_when_nothing_changed() {
 }
 
 #[tokio::test]
-async fn drift_is_put_back() {
+async fn drift_is_reverted() {
     let (fake, context) = running(multi_master()).await;
     let before = fake.normalized_objects();
     fake.edit("services", "demo-namesrv", |o| {
@@ -185,7 +185,7 @@ async fn drift_is_put_back() {
 }
 
 #[tokio::test]
-async fn orphans_are_swept_and_nobody_elses_objects() {
+async fn orphans_are_deleted_but_foreign_objects_are_not() {
     let (fake, context) = running(multi_master()).await;
     let like = |kind: &str, name: &str, uid: &str| {
         json!({"apiVersion": "v1", "kind": kind, "metadata": {
@@ -342,7 +342,7 @@ fn edit_template(fake: &FakeKube, name: &str, fields: Value, edit: impl FnOnce(&
 }
 
 #[tokio::test]
-async fn a_hand_edit_of_a_pod_template_is_put_back_and_restarts_nothing() {
+async fn a_manual_edit_of_a_pod_template_is_reverted_and_restarts_nothing() {
     let (fake, context) = running(multi_master()).await;
     let template = |fake: &FakeKube| {
         fake.get("statefulsets", "demo-broker-0").unwrap()["spec"]["template"].clone()
@@ -384,7 +384,7 @@ async fn a_changed_key_rolls_the_brokers_only() {
 }
 
 #[tokio::test]
-async fn a_broker_that_is_not_registered_again_holds_the_roll() {
+async fn a_broker_that_has_not_registered_again_blocks_the_rolling_restart() {
     let (fake, context) = running(multi_master()).await;
     fake.user_applies(
         "demo",
@@ -453,7 +453,7 @@ async fn slaves_are_restarted_before_their_masters_and_each_waits_until_the_last
 }
 
 #[tokio::test]
-async fn a_slave_that_does_not_catch_up_holds_its_master() {
+async fn a_slave_that_does_not_catch_up_blocks_the_restart_of_its_master() {
     let (fake, context) = running(with_slaves("2m-2s-sync")).await;
     fake.state()
         .lag
@@ -505,7 +505,7 @@ async fn single_master_becomes_master_and_slave_without_a_restart() {
 }
 
 #[tokio::test]
-async fn a_master_promises_copies_only_when_there_is_one_and_stops_before_the_last_goes() {
+async fn a_master_is_synchronous_only_while_it_has_a_slave() {
     let (fake, context) = running(multi_master()).await;
     fake.user_applies("demo", json!({"mode": "2m-2s-sync"}));
     converge(&fake, &context, "demo").await;
@@ -539,7 +539,7 @@ async fn a_master_promises_copies_only_when_there_is_one_and_stops_before_the_la
 }
 
 #[tokio::test]
-async fn a_slave_that_cannot_run_does_not_keep_itself() {
+async fn a_broken_slave_does_not_block_its_own_removal() {
     let (fake, context) = running(with_slaves("2m-2s-sync")).await;
     fake.user_applies(
         "demo",
@@ -561,7 +561,7 @@ fn dledger(broker: Value) -> Value {
 }
 
 #[tokio::test]
-async fn a_group_that_elects_is_restarted_leader_last_and_keeps_its_majority() {
+async fn a_dledger_group_restarts_its_leader_last_and_keeps_its_majority() {
     let (fake, context) = running(dledger(json!({}))).await;
     let leader = fake.state().elected["demo-broker-0"].leader.clone();
     assert_eq!(leader.as_deref(), Some("n0"));
@@ -592,7 +592,7 @@ async fn a_group_that_elects_is_restarted_leader_last_and_keeps_its_majority() {
 }
 
 #[tokio::test]
-async fn members_come_and_go_one_at_a_time_and_nobody_is_restarted() {
+async fn members_are_added_and_removed_one_at_a_time_without_restarts() {
     let (fake, context) = running(dledger(json!({}))).await;
     fake.user_applies("demo", dledger(json!({"replicasPerGroup": 5})));
     converge(&fake, &context, "demo").await;
@@ -629,7 +629,7 @@ async fn members_come_and_go_one_at_a_time_and_nobody_is_restarted() {
 }
 
 #[tokio::test]
-async fn what_would_break_the_majority_is_refused_with_the_numbers() {
+async fn a_change_that_would_break_the_majority_is_refused_with_the_member_counts() {
     let (fake, context) = running(dledger(json!({"replicasPerGroup": 5}))).await;
     // Two of five members are too far behind, so no other may be removed.
     for pod in ["demo-broker-0-1", "demo-broker-0-2"] {
@@ -677,7 +677,7 @@ async fn what_would_break_the_majority_is_refused_with_the_numbers() {
 }
 
 #[tokio::test]
-async fn keys_that_a_running_broker_takes_are_told_and_taken_back_without_a_restart() {
+async fn dynamic_keys_are_set_and_reset_without_a_restart() {
     let (fake, context) = running(multi_master()).await;
     // Somebody changed a key that is not in the spec. The operator does not touch it.
     fake.state()
@@ -718,7 +718,7 @@ async fn keys_that_a_running_broker_takes_are_told_and_taken_back_without_a_rest
 }
 
 #[tokio::test]
-async fn a_key_that_a_broker_does_not_take_is_named() {
+async fn a_key_that_a_broker_rejects_is_reported() {
     let (fake, context) = running(multi_master()).await;
     fake.state().refuses = Some("fileReservedTime=90: an older version takes less".to_owned());
     fake.user_applies(
@@ -738,7 +738,7 @@ async fn a_key_that_a_broker_does_not_take_is_named() {
 }
 
 #[tokio::test]
-async fn a_change_between_kinds_of_logs_changes_nothing() {
+async fn a_mode_change_between_log_formats_is_not_applied() {
     let (fake, context) = running(with_slaves("2m-2s-sync")).await;
     let before = fake.normalized_objects();
     fake.user_applies("demo", dledger(json!({"groups": 2})));
@@ -765,7 +765,7 @@ async fn a_change_between_kinds_of_logs_changes_nothing() {
 }
 
 #[tokio::test]
-async fn paused_touches_nothing() {
+async fn a_paused_cluster_is_not_modified() {
     let (fake, context) = running(multi_master()).await;
     let children = |fake: &FakeKube| -> Vec<_> {
         fake.normalized_objects()
@@ -787,7 +787,7 @@ async fn paused_touches_nothing() {
 }
 
 #[tokio::test]
-async fn a_spec_that_cannot_be_used_is_told_and_what_runs_is_left() {
+async fn an_invalid_spec_is_reported_and_running_pods_are_left_alone() {
     let (fake, context) = running(multi_master()).await;
     let before = fake.names("pods");
     fake.user_applies(
@@ -823,7 +823,7 @@ async fn a_spec_that_cannot_be_used_is_told_and_what_runs_is_left() {
 }
 
 #[tokio::test]
-async fn an_object_that_cannot_be_read_is_told_and_stops_nobody_else() {
+async fn an_unreadable_object_is_reported_and_blocks_no_other_cluster() {
     let (fake, context) = running(multi_master()).await;
     fake.user_applies("broken", json!({"mode": ["not", "a", "mode"]}));
     assert_eq!(
@@ -891,7 +891,7 @@ async fn a_deleted_cluster_is_left_to_the_garbage_collector() {
 }
 
 #[tokio::test]
-async fn failures_cost_a_growing_pause_of_their_own() {
+async fn failures_back_off_separately_for_each_cluster() {
     let fake = FakeKube::default();
     fake.user_applies("demo", multi_master());
     fake.user_applies("other", multi_master());
@@ -1171,7 +1171,7 @@ async fn any_history_of_members_ends_as_asked() {
 }
 
 #[tokio::test]
-async fn a_master_that_misses_questions_is_restarted_after_its_slave_and_not_before() {
+async fn a_master_that_misses_status_queries_is_still_restarted_after_its_slave() {
     let (fake, context) = running(with_slaves("2m-2s-sync")).await;
     fake.state().silent.insert("demo-broker-0-0".to_owned());
     let mut spec = with_slaves("2m-2s-sync");
@@ -1210,7 +1210,7 @@ fn backdate_waits(fake: &FakeKube, name: &str) {
 }
 
 #[tokio::test]
-async fn what_keeps_kubernetes_from_making_a_pod_is_told() {
+async fn the_reason_why_kubernetes_cannot_create_a_pod_is_reported() {
     let fake = FakeKube::default();
     let detail = "pods \"x\" is forbidden: violates PodSecurity \"restricted:latest\"";
     for set in ["demo-broker-1", "demo-namesrv"] {
@@ -1357,7 +1357,7 @@ async fn an_update_that_gets_stuck_stops_at_the_first_cluster() {
 }
 
 #[tokio::test]
-async fn a_cluster_is_updated_only_when_it_may_and_lets_others_pass() {
+async fn a_cluster_waits_for_its_update_policy_without_blocking_others() {
     let fake = five_clusters().await;
     let spec = |updates: Value| json!({"mode": "single-master", "updates": updates});
     fake.user_applies("a", spec(json!({"policy": "Manual"})));
@@ -1472,7 +1472,7 @@ fn kstatus(fake: &FakeKube, name: &str) -> &'static str {
 }
 
 #[tokio::test]
-async fn deployment_tools_see_when_a_change_is_done_and_when_it_never_will_be() {
+async fn deployment_tools_see_when_a_change_is_done_or_has_failed() {
     let fake = FakeKube::default();
     let context = fake.context();
     fake.user_applies("demo", multi_master());
@@ -1746,7 +1746,7 @@ fn claims(fake: &FakeKube) -> BTreeMap<String, Value> {
 
 /// The operator dies before or after each of its calls, and the broker gets exactly one new volume.
 #[tokio::test]
-async fn a_copy_is_made_anew_once_whenever_the_operator_dies() {
+async fn a_replica_is_rebuilt_exactly_once_whenever_the_operator_dies() {
     for (spec, when) in [
         (with_slaves("2m-2s-sync"), CrashPoint::Before),
         (dledger(json!({})), CrashPoint::After),
@@ -1779,7 +1779,7 @@ async fn a_copy_is_made_anew_once_whenever_the_operator_dies() {
 }
 
 #[tokio::test]
-async fn a_volume_that_others_need_is_kept_and_the_user_hears_why() {
+async fn a_volume_that_others_need_is_kept_and_the_status_says_why() {
     let copies = |fake: &FakeKube| {
         let mut state = fake.state();
         state.lag.insert("demo-broker-0-2".to_owned(), 1 << 40);
@@ -1847,7 +1847,7 @@ async fn a_volume_that_others_need_is_kept_and_the_user_hears_why() {
 }
 
 #[tokio::test]
-async fn a_roll_goes_on_in_spite_of_a_pod_that_the_user_gives_up() {
+async fn a_rolling_restart_continues_past_an_ignored_pod() {
     let (fake, context) = running(with_slaves("2m-2s-async")).await;
     fake.state().silent.insert("demo-broker-0-1".to_owned());
     let mut spec = with_slaves("2m-2s-async");
@@ -1881,7 +1881,7 @@ async fn a_roll_goes_on_in_spite_of_a_pod_that_the_user_gives_up() {
 }
 
 #[tokio::test]
-async fn name_servers_learn_the_addresses_for_clients_outside() {
+async fn name_servers_learn_the_addresses_for_external_clients() {
     let fake = FakeKube::default();
     let listeners = json!([
         {"name": "external", "type": "NodePort", "firstPort": 30000, "host": "mq.example.org"},
@@ -2000,7 +2000,7 @@ async fn volumes_grow_whenever_the_operator_dies() {
 }
 
 #[tokio::test]
-async fn a_file_system_that_grows_only_at_a_mount_gets_one_restart() {
+async fn an_offline_file_system_resize_causes_one_restart() {
     let (fake, context) = running(sized("1Gi")).await;
     fake.user_applies("demo", sized("2Gi"));
     reconcile_once(&fake, &context, "demo").await.unwrap();
@@ -2090,7 +2090,7 @@ async fn a_size_that_is_refused_is_named_and_can_be_lowered() {
 }
 
 #[tokio::test]
-async fn a_console_comes_stays_as_it_is_and_goes_with_its_field() {
+async fn the_console_is_created_kept_and_deleted_with_its_spec_field() {
     let (fake, context) = running(multi_master()).await;
     let before = fake.normalized_objects();
     let with = |console: Value| json!({"mode": "multi-master", "console": console});
@@ -2122,7 +2122,7 @@ async fn a_console_comes_stays_as_it_is_and_goes_with_its_field() {
 }
 
 #[tokio::test]
-async fn an_ingress_that_is_refused_keeps_no_broker_from_its_restart() {
+async fn a_rejected_ingress_does_not_block_broker_restarts() {
     let (fake, context) = running(multi_master()).await;
     let refusal = "admission webhook denied the request: host is in use";
     fake.state().refuses_ingresses = Some(refusal.to_owned());

@@ -41,7 +41,7 @@ fn a_lease_is_taken_over_only_after_it_was_seen_unchanged_for_its_duration() {
 }
 
 #[test]
-fn a_lease_that_is_ours_or_given_back_is_taken_at_once() {
+fn own_or_released_lease_is_acquired_immediately() {
     let mut watch = LeaderLeaseObserver::default();
     assert_eq!(
         watch.next(&held_by("me", 1), "me", Instant::now()),
@@ -62,7 +62,7 @@ fn elector(fake: &FakeKube, identity: &str) -> LeaderElector {
 }
 
 #[tokio::test]
-async fn one_leads_the_other_follows_when_it_is_given_back() {
+async fn standby_becomes_leader_when_the_lease_is_released() {
     let fake = FakeKube::default();
     let mut first = elector(&fake, "first");
     let mut second = elector(&fake, "second");
@@ -84,7 +84,7 @@ async fn one_leads_the_other_follows_when_it_is_given_back() {
 }
 
 #[tokio::test]
-async fn work_ends_with_the_shutdown_and_the_lease_is_given_back() {
+async fn shutdown_stops_the_work_and_releases_the_lease() {
     let fake = FakeKube::default();
     let shutdown = CancellationToken::new();
     let stop = shutdown.clone();

@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn another_format_is_told_from_damage() {
+    fn another_format_version_is_distinguished_from_corruption() {
         let decode = |text: &str| {
             let name = format!("backups/1-{}", checksum(text.as_bytes()));
             BackupManifest::decode(&name, text.as_bytes()).unwrap_err()

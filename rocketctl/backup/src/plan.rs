@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_needs_older_offsets_and_a_newer_log() {
+    fn a_point_in_time_restore_uses_older_offsets_and_a_newer_log() {
         let times = [100_000, 200_000, 300_000, 400_000];
         for (at, expected) in [
             (None, Some((3, 3))),

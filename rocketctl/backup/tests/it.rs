@@ -159,7 +159,7 @@ impl BackupFixture {
 }
 
 #[tokio::test]
-async fn a_damaged_file_of_users_is_not_left_out() {
+async fn corrupted_users_file_is_not_silently_skipped() {
     let mut rig = BackupFixture::new();
     rig.send(1);
     let config = rig.dir.path().join("store/config");
@@ -184,7 +184,7 @@ async fn a_damaged_file_of_users_is_not_left_out() {
 }
 
 #[tokio::test]
-async fn each_backup_adds_what_is_new_and_serves_its_own_time() {
+async fn backups_are_incremental_and_each_restores_its_point_in_time() {
     let mut rig = BackupFixture::new();
     assert!(matches!(
         rig.restore(None).await,
@@ -220,7 +220,7 @@ async fn each_backup_adds_what_is_new_and_serves_its_own_time() {
 }
 
 #[tokio::test]
-async fn a_crash_before_the_manifest_leaves_the_backup_before_it() {
+async fn crash_before_writing_the_manifest_keeps_the_previous_backup() {
     let mut rig = BackupFixture::new();
     rig.send(20);
     rig.back_up(100_000).await;
@@ -268,7 +268,7 @@ async fn files_that_retention_deletes_remain_in_older_backups() {
 }
 
 #[tokio::test]
-async fn damaged_and_missing_objects_are_named_and_not_restored() {
+async fn corrupted_and_missing_objects_are_reported_and_not_restored() {
     let mut rig = BackupFixture::new();
     rig.send(50);
     rig.back_up(100_000).await;
@@ -300,7 +300,7 @@ async fn damaged_and_missing_objects_are_named_and_not_restored() {
 }
 
 #[tokio::test]
-async fn objects_that_somebody_deleted_are_saved_again() {
+async fn externally_deleted_objects_are_uploaded_again() {
     let mut rig = BackupFixture::new();
     rig.send(50);
     rig.back_up(100_000).await;
@@ -319,7 +319,7 @@ async fn objects_that_somebody_deleted_are_saved_again() {
 }
 
 #[tokio::test]
-async fn a_backup_with_a_name_outlives_the_others() {
+async fn named_backup_survives_pruning() {
     let mut rig = BackupFixture::new();
     rig.send(50);
     rig.back_up(100_000).await;
@@ -374,7 +374,7 @@ async fn the_most_complete_backup_of_a_group_is_chosen() {
 }
 
 #[tokio::test]
-async fn an_interrupted_restore_is_no_store_until_it_is_complete() {
+async fn interrupted_restore_does_not_count_as_a_store_until_it_completes() {
     let mut rig = BackupFixture::new();
     rig.send(50);
     rig.back_up(100_000).await;
@@ -402,7 +402,7 @@ async fn an_interrupted_restore_is_no_store_until_it_is_complete() {
 }
 
 #[tokio::test]
-async fn a_store_that_is_copied_again_is_saved_when_it_has_more_than_before() {
+async fn resyncing_store_is_not_backed_up_while_it_is_behind_its_last_backup() {
     let mut rig = BackupFixture::new();
     rig.send(50);
     let half = rig.store.written_offset();
@@ -530,7 +530,7 @@ async fn a_wrong_directory_is_refused() {
 }
 
 #[tokio::test]
-async fn a_truncated_slave_is_still_saved_and_does_not_hide_its_masters_longer_backup() {
+async fn truncated_slave_is_still_backed_up_and_does_not_hide_its_masters_longer_backup() {
     let mut master = BackupFixture::new();
     let mut slave = BackupFixture::new();
     master.send(9);
@@ -628,7 +628,7 @@ async fn a_running_process_uploads_missing_objects_again_within_an_hour() {
 }
 
 #[tokio::test]
-async fn progress_goes_from_nothing_to_the_whole_log() {
+async fn reported_progress_goes_from_zero_to_the_whole_log() {
     static REPORTS: std::sync::Mutex<Vec<(u64, u64)>> = std::sync::Mutex::new(Vec::new());
     let mut fixture = BackupFixture::new();
     let report = |done, total| REPORTS.lock().unwrap().push((done, total));
@@ -648,7 +648,7 @@ async fn progress_goes_from_nothing_to_the_whole_log() {
 }
 
 #[tokio::test]
-async fn backups_in_a_directory_and_restored_files_are_for_their_owner_alone() {
+async fn backup_directories_and_restored_files_are_accessible_only_to_their_owner() {
     let mut rig = BackupFixture::new();
     let top = rig.dir.path().to_owned();
     let mode = |path: &str| fs::metadata(top.join(path)).unwrap().permissions().mode() & 0o777;

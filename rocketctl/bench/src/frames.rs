@@ -65,7 +65,7 @@ const SUSPEND: u32 = 2;
 
 /// How a pull reads its queue.
 #[derive(Default)]
-pub(crate) struct PullFilterAndLongPollTimeout<'a> {
+pub(crate) struct PullOptions<'a> {
     /// An SQL92 expression without characters that JSON escapes.
     pub(crate) filter: Option<&'a str>,
     /// How long the broker waits for a message.
@@ -173,7 +173,7 @@ impl BenchRequestTemplate {
         queue: u32,
         slot: u32,
         count: u32,
-        options: &PullFilterAndLongPollTimeout<'_>,
+        options: &PullOptions<'_>,
     ) -> Self {
         let (kind, subscription) = match options.filter {
             Some(expression) => ("SQL92", expression),
@@ -572,7 +572,7 @@ mod tests {
     }
 
     #[test]
-    fn a_send_goes_around_its_queues() {
+    fn sends_rotate_through_the_queues() {
         let mut template = BenchRequestTemplate::send_round_robin("T", 10_000, 0, b"hello");
         for (counter, queue) in [(1, "00001"), (9_999, "09999"), (10_000, "00000")] {
             let (header, _) = parsed(&mut template, counter, 0);
@@ -598,7 +598,7 @@ mod tests {
 
     #[test]
     fn a_pull_can_filter_and_wait() {
-        let by = PullFilterAndLongPollTimeout {
+        let by = PullOptions {
             filter: Some("a = 7"),
             long_poll_timeout_ms: 5_000,
         };
@@ -613,13 +613,7 @@ mod tests {
     #[test]
     fn a_pull_frame_carries_its_offset() {
         let (header, body) = parsed(
-            &mut BenchRequestTemplate::pull(
-                "T",
-                1,
-                0,
-                32,
-                &PullFilterAndLongPollTimeout::default(),
-            ),
+            &mut BenchRequestTemplate::pull("T", 1, 0, 32, &PullOptions::default()),
             0,
             98765,
         );
@@ -635,7 +629,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_read_when_it_is_whole() {
+    fn a_response_is_parsed_once_it_is_complete() {
         let header = format!(
             r#"{{"code":0,"extFields":{{"nextBeginOffset":"42"}},"opaque":{}}}"#,
             FIRST_OPAQUE + 5
@@ -677,7 +671,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lying_answer_is_an_error() {
+    fn a_malformed_response_is_an_error() {
         assert!(BenchResponseView::take(&[0, 0, 0, 0, 0, 0, 0, 0]).is_err());
         assert!(BenchResponseView::take(&[0, 0, 0, 8, 0, 0, 0, 99, 1, 2, 3, 4]).is_err());
     }

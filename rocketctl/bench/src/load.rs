@@ -25,8 +25,7 @@ use serde::Serialize;
 pub use self::pubsub::BenchSubscribers;
 pub use crate::frames::NUMBER;
 use crate::frames::{
-    BenchRequestTemplate, BenchResponseView, PullFilterAndLongPollTimeout, acknowledge,
-    end_transaction,
+    BenchRequestTemplate, BenchResponseView, PullOptions, acknowledge, end_transaction,
 };
 use crate::process;
 use crate::socket::{self, BufferedConnection};
@@ -156,7 +155,7 @@ pub fn waiting_pulls(
     let mut stream = TcpStream::connect(broker)?;
 
     let mut requests = Vec::new();
-    let long_poll = PullFilterAndLongPollTimeout {
+    let long_poll = PullOptions {
         filter: None,
         long_poll_timeout_ms: wait.as_millis() as u64,
     };
@@ -171,14 +170,12 @@ pub fn waiting_pulls(
 
     // One more pull, which does not wait. A connection's requests are served in order, so its
     // response shows that the others were accepted.
-    BenchRequestTemplate::pull(
-        topic,
+    BenchRequestTemplate::pull(topic, 0, queues, 32, &PullOptions::default()).write(
         0,
-        queues,
-        32,
-        &PullFilterAndLongPollTimeout::default(),
-    )
-    .write(0, 0, 0, &mut requests);
+        0,
+        0,
+        &mut requests,
+    );
     stream.write_all(&requests)?;
 
     let mut responses = Vec::new();
@@ -405,7 +402,7 @@ fn new_slot(load: &BenchWorkload, queue: u32, slot: u32, body: &[u8]) -> Result<
             BenchRequestTemplate::send(&load.topic, queue, slot, body)
         }
         BenchWorkloadKind::Pull { count } => {
-            let options = PullFilterAndLongPollTimeout {
+            let options = PullOptions {
                 filter: load.filter.as_deref(),
                 long_poll_timeout_ms: 0,
             };

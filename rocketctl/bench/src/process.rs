@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu_time_is_found_behind_a_name_with_blanks_and_brackets() {
+    fn cpu_time_is_parsed_after_a_name_with_spaces_and_brackets() {
         let line = "42 (a (b) c) S 1 42 42 0 -1 4194560 5 0 0 0 17 25 0 0 20 0 9 0 100 1 1";
         assert_eq!(parse_cpu_ticks(line), Some(42));
         assert_eq!(parse_cpu_ticks("nonsense"), None);

@@ -91,7 +91,7 @@ pub(crate) struct CachedAdminResponse<T> {
     pub(crate) value: Option<Arc<T>>,
     pub(crate) fetched_at_ms: i64,
     /// The previous response and the time at which it was fetched, for computing rates.
-    pub(crate) previous_time_and_value: Option<(i64, Arc<T>)>,
+    pub(crate) previous_sample: Option<(i64, Arc<T>)>,
     /// Why there is no response, or `None` if the request is still in flight.
     pub(crate) failure: Option<Arc<AdminError>>,
 }
@@ -124,7 +124,7 @@ impl<T> Clone for CachedAdminResponse<T> {
         Self {
             value: self.value.clone(),
             fetched_at_ms: self.fetched_at_ms,
-            previous_time_and_value: self.previous_time_and_value.clone(),
+            previous_sample: self.previous_sample.clone(),
             failure: self.failure.clone(),
         }
     }
@@ -135,13 +135,13 @@ impl<T> Default for CachedAdminResponse<T> {
         Self {
             value: None,
             fetched_at_ms: 0,
-            previous_time_and_value: None,
+            previous_sample: None,
             failure: None,
         }
     }
 }
 
-struct AdminResponseCacheEntry<T> {
+struct TtlCacheEntry<T> {
     response: CachedAdminResponse<T>,
     requested_at: Option<Instant>,
     last_used_at: Instant,
@@ -150,10 +150,10 @@ struct AdminResponseCacheEntry<T> {
 }
 
 /// Server and subject of a request.
-type AdminResponseCacheKey = (String, String);
+type TtlCacheKey = (String, String);
 
 /// Responses to one kind of request.
-struct TtlCache<T>(Arc<Mutex<HashMap<AdminResponseCacheKey, AdminResponseCacheEntry<T>>>>);
+struct TtlCache<T>(Arc<Mutex<HashMap<TtlCacheKey, TtlCacheEntry<T>>>>);
 
 impl<T> Default for TtlCache<T> {
     fn default() -> Self {
@@ -175,7 +175,7 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
     /// starts a refresh with `fetch`, and waits for it until the reader's deadline.
     async fn get<F>(
         &self,
-        reader: &AdminResponseCacheReader,
+        reader: &CacheReader,
         address: &str,
         subject: &str,
         ttl: Duration,
@@ -193,14 +193,12 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
             if !entries.contains_key(&key) {
                 entries.retain(|_, entry| now - entry.last_used_at < EVICT_AFTER);
             }
-            let entry = entries
-                .entry(key.clone())
-                .or_insert_with(|| AdminResponseCacheEntry {
-                    response: CachedAdminResponse::default(),
-                    requested_at: None,
-                    last_used_at: now,
-                    in_flight: None,
-                });
+            let entry = entries.entry(key.clone()).or_insert_with(|| TtlCacheEntry {
+                response: CachedAdminResponse::default(),
+                requested_at: None,
+                last_used_at: now,
+                in_flight: None,
+            });
             entry.last_used_at = now;
 
             let has_expired = entry
@@ -245,7 +243,7 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
     fn spawn_refresh(
         &self,
         client: Arc<ThrottledAdminClient>,
-        key: AdminResponseCacheKey,
+        key: TtlCacheKey,
         request: impl Future<Output = Result<T, AdminError>> + Send + 'static,
     ) -> watch::Receiver<()> {
         let (sender, receiver) = watch::channel(());
@@ -281,7 +279,7 @@ impl<T> CachedAdminResponse<T> {
         match response {
             Ok(value) => {
                 let last = self.value.take().map(|value| (self.fetched_at_ms, value));
-                self.previous_time_and_value = last;
+                self.previous_sample = last;
                 self.value = Some(Arc::new(value));
                 self.fetched_at_ms = now_ms();
                 self.failure = None;
@@ -387,7 +385,7 @@ struct ConsumerGroupHistories {
 
 /// The messages that a broker holds back: timer messages, delayed messages and half messages.
 #[derive(Debug, Default)]
-pub(crate) struct DelayedAndHalfMessageStats {
+pub(crate) struct PendingMessageStats {
     /// The number of messages with a delivery time, by topic. `None` if the broker has no timers.
     pub(crate) timer_message_count_by_topic: Option<BTreeMap<String, i64>>,
     /// The offsets of the queue of each delay level, which include delivered messages. `None` if no
@@ -426,7 +424,7 @@ impl LastSeenBrokerGroupCache {
 }
 
 /// All responses of one cluster.
-pub(crate) struct ClusterAdminResponseCache {
+pub(crate) struct ClusterCache {
     client: Arc<ThrottledAdminClient>,
     cluster_info: TtlCache<ClusterInfo>,
     last_seen_broker_groups: Mutex<LastSeenBrokerGroupCache>,
@@ -452,7 +450,7 @@ pub(crate) struct ClusterAdminResponseCache {
     consumer_connections: TtlCache<Option<ConsumerConnection>>,
     running_info: TtlCache<ConsumerRunningInfo>,
     producers: TtlCache<ProducerTableInfo>,
-    delayed_and_half_stats: TtlCache<DelayedAndHalfMessageStats>,
+    pending_message_stats: TtlCache<PendingMessageStats>,
     lite_parent_topics: TtlCache<GetParentTopicInfoResponseBody>,
     lite_topics: TtlCache<GetLiteTopicInfoResponseBody>,
     saved_searches: TtlCache<BTreeMap<String, String>>,
@@ -461,13 +459,13 @@ pub(crate) struct ClusterAdminResponseCache {
 }
 
 /// One page's view of the responses, with its time limit.
-pub(crate) struct AdminResponseCacheReader {
+pub(crate) struct CacheReader {
     client: Arc<ThrottledAdminClient>,
-    cluster: Arc<ClusterAdminResponseCache>,
+    cluster: Arc<ClusterCache>,
     deadline: tokio::time::Instant,
 }
 
-impl ClusterAdminResponseCache {
+impl ClusterCache {
     pub(crate) fn new(admin: AdminClient) -> Self {
         Self {
             client: Arc::new(ThrottledAdminClient {
@@ -500,7 +498,7 @@ impl ClusterAdminResponseCache {
             consumer_connections: TtlCache::default(),
             running_info: TtlCache::default(),
             producers: TtlCache::default(),
-            delayed_and_half_stats: TtlCache::default(),
+            pending_message_stats: TtlCache::default(),
             lite_parent_topics: TtlCache::default(),
             lite_topics: TtlCache::default(),
             saved_searches: TtlCache::default(),
@@ -509,13 +507,13 @@ impl ClusterAdminResponseCache {
         }
     }
 
-    pub(crate) fn reader(self: &Arc<Self>) -> AdminResponseCacheReader {
+    pub(crate) fn reader(self: &Arc<Self>) -> CacheReader {
         self.reader_within(PAGE_WAIT)
     }
 
     /// A reader that waits this long for all its responses together.
-    pub(crate) fn reader_within(self: &Arc<Self>, wait: Duration) -> AdminResponseCacheReader {
-        AdminResponseCacheReader {
+    pub(crate) fn reader_within(self: &Arc<Self>, wait: Duration) -> CacheReader {
+        CacheReader {
             client: self.client.clone(),
             cluster: self.clone(),
             deadline: tokio::time::Instant::now() + wait,
@@ -552,7 +550,7 @@ pub(crate) const SEARCHES: &str = "CONSOLE_SEARCHES";
 /// server that responds.
 const NAME_SERVERS: &str = "";
 
-impl AdminResponseCacheReader {
+impl CacheReader {
     pub(crate) async fn cluster_info(&self) -> CachedAdminResponse<ClusterInfo> {
         let cluster = Arc::clone(&self.cluster);
         let fetch = |admin: AdminClient| async move {
@@ -1148,7 +1146,7 @@ impl AdminResponseCacheReader {
         &self,
         address: &str,
         broker_count: usize,
-    ) -> CachedAdminResponse<DelayedAndHalfMessageStats> {
+    ) -> CachedAdminResponse<PendingMessageStats> {
         let broker = address.to_owned();
         let fetch = |admin: AdminClient| async move {
             let (timers, levels, config, transactions) = futures::join!(
@@ -1158,7 +1156,7 @@ impl AdminResponseCacheReader {
                 admin.consume_stats(&broker, TRANSACTION_CHECKS, Some(HALF_TOPIC)),
             );
             let timers = unless_forbidden(timers)?;
-            Ok(DelayedAndHalfMessageStats {
+            Ok(PendingMessageStats {
                 timer_message_count_by_topic: timers.map(|topics| {
                     topics
                         .into_iter()
@@ -1174,7 +1172,7 @@ impl AdminResponseCacheReader {
         };
 
         self.cluster
-            .delayed_and_half_stats
+            .pending_message_stats
             .get(self, address, "", cluster_wide_ttl(broker_count, 4), fetch)
             .await
     }

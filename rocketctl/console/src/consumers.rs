@@ -11,7 +11,7 @@ use protocol::body::ConsumeStats;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use serde::Serialize;
 
-use crate::cache::{AdminResponseCacheReader, now_ms};
+use crate::cache::{CacheReader, now_ms};
 
 /// A group that has consumed a retry within this time may be failing.
 const RECENT_RETRY_MS: i64 = 60_000;
@@ -87,7 +87,7 @@ impl ConsumerGroupStatus {
 
 /// Collects the status of all consumer groups. Each call also adds a sample to the history of every
 /// group.
-pub(crate) async fn overview(cache: &AdminResponseCacheReader) -> ConsumerOverview {
+pub(crate) async fn overview(cache: &CacheReader) -> ConsumerOverview {
     let Ok(masters) = cache.masters().await else {
         return ConsumerOverview::default();
     };

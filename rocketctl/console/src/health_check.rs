@@ -14,9 +14,7 @@ use protocol::body::BrokerData;
 use protocol::constants::MASTER_ID;
 use tokio::time::Instant;
 
-use crate::cache::{
-    AdminResponseCacheReader, CachedAdminResponse, ClusterAdminResponseCache, DETAIL_TTL,
-};
+use crate::cache::{CacheReader, CachedAdminResponse, ClusterCache, DETAIL_TTL};
 use crate::consumers::{self, ConsumerGroupStatus, ConsumerOverview};
 
 /// The maximum number of consumer groups with findings. The most urgent ones are chosen.
@@ -35,7 +33,7 @@ pub async fn check_health(
     max_sampling_time: Duration,
     pod_at: impl Fn(&str) -> Option<String>,
 ) -> ClusterHealth {
-    let cache = Arc::new(ClusterAdminResponseCache::new(admin));
+    let cache = Arc::new(ClusterCache::new(admin));
     let started_at = Instant::now();
     loop {
         let reader = cache.reader_within(ROUND_TIMEOUT);
@@ -96,7 +94,7 @@ fn observe_consumer_group(group: &ConsumerGroupStatus) -> ConsumerGroupObservati
     }
 }
 
-pub(crate) async fn observe_servers(cache: &AdminResponseCacheReader) -> ClusterObservation {
+pub(crate) async fn observe_servers(cache: &CacheReader) -> ClusterObservation {
     let name_servers = cache.name_servers().await;
 
     // A name server that has just started does not know all brokers yet, so take the most complete
@@ -141,7 +139,7 @@ pub(crate) async fn observe_servers(cache: &AdminResponseCacheReader) -> Cluster
 }
 
 async fn observe_broker(
-    cache: &AdminResponseCacheReader,
+    cache: &CacheReader,
     id: i64,
     address: &str,
     broker_count: usize,

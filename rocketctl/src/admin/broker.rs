@@ -12,7 +12,7 @@ use protocol::wording::and_list;
 use super::failover;
 use super::names::{address_of, name_at};
 use crate::client::{admin, broker_admin};
-use crate::confirm::{ConfirmArgs, MessageLossToConfirm};
+use crate::confirm::{ConfirmArgs, MessageLoss};
 use crate::global_args::GlobalArgs;
 use crate::output::{OutputFormat, TextTable, sanitize};
 
@@ -63,7 +63,7 @@ struct BrokerSelector {
 
 /// Whether a command only reads from brokers, or changes them.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum BrokerCommandReadOrChange {
+enum BrokerAccess {
     Read,
     Change,
 }
@@ -73,11 +73,7 @@ impl BrokerSelector {
     ///
     /// For reading, a slave stands in for a missing master. For a change, a missing master is an
     /// error.
-    async fn addresses(
-        &self,
-        admin: &AdminClient,
-        access: BrokerCommandReadOrChange,
-    ) -> Result<Vec<String>> {
+    async fn addresses(&self, admin: &AdminClient, access: BrokerAccess) -> Result<Vec<String>> {
         if let Some(address) = &self.address {
             return Ok(vec![address.clone()]);
         }
@@ -94,7 +90,7 @@ impl BrokerSelector {
             groups.retain(|group, _| group == name);
         }
 
-        if access == BrokerCommandReadOrChange::Change {
+        if access == BrokerAccess::Change {
             require_masters(groups.values())?;
         }
         Ok(masters(&groups).into_values().collect())
@@ -122,10 +118,7 @@ pub(crate) async fn run(global: &GlobalArgs, command: BrokerCommand) -> Result<(
 
 async fn run_status(global: &GlobalArgs, mut args: BrokerStatusArgs) -> Result<()> {
     let admin = args.which.admin(global).await?;
-    let addresses = args
-        .which
-        .addresses(&admin, BrokerCommandReadOrChange::Read)
-        .await?;
+    let addresses = args.which.addresses(&admin, BrokerAccess::Read).await?;
 
     let mut stats_by_address = BTreeMap::new();
     for address in addresses {
@@ -151,17 +144,11 @@ async fn run_status(global: &GlobalArgs, mut args: BrokerStatusArgs) -> Result<(
 async fn run_config(global: &GlobalArgs, mut args: BrokerConfigArgs) -> Result<()> {
     let admin = args.which.admin(global).await?;
     if !args.changes.is_empty() {
-        let addresses = args
-            .which
-            .addresses(&admin, BrokerCommandReadOrChange::Change)
-            .await?;
+        let addresses = args.which.addresses(&admin, BrokerAccess::Change).await?;
         return change_config(&admin, &addresses, &args).await;
     }
 
-    let addresses = args
-        .which
-        .addresses(&admin, BrokerCommandReadOrChange::Read)
-        .await?;
+    let addresses = args.which.addresses(&admin, BrokerAccess::Read).await?;
     let key_filter = args.key.as_deref().unwrap_or_default();
     let mut config_by_address = BTreeMap::new();
     for address in addresses {
@@ -189,7 +176,7 @@ async fn change_config(
         .collect::<Result<BTreeMap<_, _>>>()?;
 
     // Check all brokers before changing any, and collect what the changes would do to messages.
-    let mut worst_loss = MessageLossToConfirm::Deleted;
+    let mut worst_loss = MessageLoss::Deleted;
     let mut effects = Vec::new();
     for address in addresses {
         let current_config = admin.broker_config(address).await?.values;
@@ -206,11 +193,11 @@ async fn change_config(
                 continue;
             };
             let verb = match loss {
-                MessageLossToConfirm::Hidden => {
+                MessageLoss::Hidden => {
                     worst_loss = loss;
                     "hides"
                 }
-                MessageLossToConfirm::Deleted => "can delete",
+                MessageLoss::Deleted => "can delete",
             };
             effects.push(format!(
                 "{key}={new} instead of {old} {verb} messages on {broker}"
@@ -235,7 +222,7 @@ async fn change_config(
 }
 
 /// Returns how changing `key` from `old` to `new` can hide or delete stored messages, if it can.
-fn message_loss(key: &str, old: &str, new: &str) -> Option<MessageLossToConfirm> {
+fn message_loss(key: &str, old: &str, new: &str) -> Option<MessageLoss> {
     let is_on = |value: &str| value.eq_ignore_ascii_case("true");
     let number = |value: &str| value.parse::<i64>().ok();
     let is_lower = number(new)
@@ -245,22 +232,17 @@ fn message_loss(key: &str, old: &str, new: &str) -> Option<MessageLossToConfirm>
         |perm: &str| number(perm).is_none_or(|p| p.max(0) & i64::from(PERM_READ) != 0);
 
     let (loss, applies) = match key {
-        "brokerPermission" => (
-            MessageLossToConfirm::Hidden,
-            is_readable(old) && !is_readable(new),
-        ),
+        "brokerPermission" => (MessageLoss::Hidden, is_readable(old) && !is_readable(new)),
         "storePathRootDir" | "storePathCommitLog" | "storePathDLedgerCommitLog" => {
-            (MessageLossToConfirm::Hidden, new != old)
+            (MessageLoss::Hidden, new != old)
         }
-        "enableDLegerCommitLog" => (MessageLossToConfirm::Hidden, is_on(new) != is_on(old)),
-        "timerWheelEnable" | "enableLmq" => {
-            (MessageLossToConfirm::Hidden, is_on(old) && !is_on(new))
-        }
-        "cleanFileForciblyEnable" => (MessageLossToConfirm::Deleted, is_on(new) && !is_on(old)),
+        "enableDLegerCommitLog" => (MessageLoss::Hidden, is_on(new) != is_on(old)),
+        "timerWheelEnable" | "enableLmq" => (MessageLoss::Hidden, is_on(old) && !is_on(new)),
+        "cleanFileForciblyEnable" => (MessageLoss::Deleted, is_on(new) && !is_on(old)),
         "fileReservedTime"
         | "diskSpaceCleanForciblyRatio"
         | "minLiteTTl"
-        | "transactionCheckMax" => (MessageLossToConfirm::Deleted, is_lower),
+        | "transactionCheckMax" => (MessageLoss::Deleted, is_lower),
         _ => return None,
     };
     applies.then_some(loss)

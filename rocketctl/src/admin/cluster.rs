@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_broker_that_does_not_answer_has_no_figures() {
+    fn an_unresponsive_broker_is_listed_without_figures() {
         let row = ClusterListBrokerRow {
             cluster: "c".to_owned(),
             broker_name: "b".to_owned(),

@@ -13,7 +13,7 @@ use protocol::response_code::NO_PERMISSION;
 use serde_json::{Value, json};
 
 use crate::client::admin;
-use crate::confirm::{ConfirmArgs, MessageLossToConfirm};
+use crate::confirm::{ConfirmArgs, MessageLoss};
 use crate::output::{OutputFormat, TextTable, format_duration, or_dash, sanitize, time};
 use crate::time_args::{at, before, duration};
 
@@ -172,7 +172,7 @@ fn print_description(group: &ConsumerGroupDescription) {
 
     let rates = group.rates;
     if let Some((produced, consumed)) = rates.produced_per_second.zip(rates.consumed_per_second) {
-        say!("Messages per second: {produced:.1} produced, {consumed:.1} consumed");
+        say!("Messages a second: {produced:.1} produced, {consumed:.1} consumed");
     }
 
     print_diagnosis(group);
@@ -291,8 +291,7 @@ async fn reset(admin: &AdminClient, args: &ConsumerResetArgs) -> Result<()> {
         let skipped: i64 = rows.iter().map(|row| row.skipped).sum();
         if skipped > 0 {
             let effect = format!("{group} skips unread messages of {topic} ({skipped} in all)");
-            args.confirm
-                .confirm(MessageLossToConfirm::Hidden, &effect)?;
+            args.confirm.confirm(MessageLoss::Hidden, &effect)?;
         }
 
         // Show only the rows of the brokers on which the reset has succeeded.

@@ -9,7 +9,7 @@ use clap::Args;
 use futures::future::join_all;
 use protocol::body::{DLedgerState, DLedgerStatus};
 use protocol::controller::{
-    BrokerGroupFailoverStatus, ControllerBrokerGroupState, ReplicaFailoverStatus, ReplicaId,
+    BrokerGroupFailoverStatus, BrokerGroupState, ReplicaFailoverStatus, ReplicaId,
 };
 use protocol::response_code::{self, REQUEST_CODE_NOT_SUPPORTED};
 use protocol::wording::and_list;
@@ -42,13 +42,13 @@ pub(crate) struct PromoteToMasterArgs {
 }
 
 /// How the role of a broker is decided, with the status that the broker reports in that mode.
-pub(crate) enum QueriedBrokerElectionStatus {
+pub(crate) enum ElectionStatus {
     Controller(Box<ReplicaFailoverStatus>),
     DLedger(Box<DLedgerStatus>),
     Fixed,
 }
 
-impl QueriedBrokerElectionStatus {
+impl ElectionStatus {
     /// Finds out the mode of a broker by requesting the status of each mode in turn.
     pub(crate) async fn of(admin: &AdminClient, broker: &str) -> admin::Result<Self> {
         let is_other_mode = |error: &AdminError| {
@@ -156,18 +156,18 @@ impl MemberModes {
         let impatient = admin.clone().with_timeout(PROBE_TIMEOUT);
         let requests = addresses
             .iter()
-            .map(|address| QueriedBrokerElectionStatus::of(&impatient, address));
+            .map(|address| ElectionStatus::of(&impatient, address));
         let responses = join_all(requests).await;
 
         let mut modes = Self::default();
         for (address, response) in addresses.iter().zip(responses) {
             match response {
-                Ok(QueriedBrokerElectionStatus::Controller(_)) => modes.has_controller = true,
-                Ok(QueriedBrokerElectionStatus::DLedger(status)) => {
+                Ok(ElectionStatus::Controller(_)) => modes.has_controller = true,
+                Ok(ElectionStatus::DLedger(status)) => {
                     let member = DLedgerReplica::new(admin, address, *status).await;
                     modes.dledger_members.push(member);
                 }
-                Ok(QueriedBrokerElectionStatus::Fixed) => modes.has_fixed_role = true,
+                Ok(ElectionStatus::Fixed) => modes.has_fixed_role = true,
                 Err(error) => modes.last_error = Some(error),
             }
         }
@@ -406,17 +406,17 @@ pub(crate) fn member_values(
 }
 
 /// Returns the names of the members in the in-sync set, separated by commas.
-fn in_sync_text(state: &ControllerBrokerGroupState) -> String {
+fn in_sync_text(state: &BrokerGroupState) -> String {
     Vec::from_iter(state.in_sync.iter().map(|id| table_name(state, *id))).join(",")
 }
 
-fn election_text(state: &ControllerBrokerGroupState) -> String {
+fn election_text(state: &BrokerGroupState) -> String {
     let election = &state.election;
     format!("{} at {}", election.reason, time(election.time_ms))
 }
 
 /// Returns the name of a member for tables: its pod, or its address if it has no pod.
-fn table_name(state: &ControllerBrokerGroupState, id: ReplicaId) -> String {
+fn table_name(state: &BrokerGroupState, id: ReplicaId) -> String {
     match state.members.get(&id) {
         Some(addresses) if addresses.pod.is_empty() => addresses.for_clients.clone(),
         _ => state.member_name(id),
@@ -445,8 +445,8 @@ async fn show_dledger_groups(admin: &AdminClient, output: OutputFormat) -> Resul
     for (group, data) in admin.cluster_info().await?.broker_addr_table {
         let mut members = Vec::new();
         for address in data.broker_addrs.values() {
-            match QueriedBrokerElectionStatus::of(&impatient, address).await {
-                Ok(QueriedBrokerElectionStatus::DLedger(status)) => {
+            match ElectionStatus::of(&impatient, address).await {
+                Ok(ElectionStatus::DLedger(status)) => {
                     members.push(DLedgerReplica::new(admin, address, *status).await);
                 }
                 Ok(_) => {}
@@ -489,7 +489,7 @@ fn groups_text(groups: &[BrokerGroupFailoverStatus]) -> String {
         let name = &status.broker_name;
         let state = status.state.as_ref();
         let state_text =
-            |text: fn(&ControllerBrokerGroupState) -> String| state.map(text).unwrap_or_default();
+            |text: fn(&BrokerGroupState) -> String| state.map(text).unwrap_or_default();
         let master = match &status.problem {
             Some(problem) => {
                 problems += &format!("{name} has no master: {problem}\n");

@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use super::names::{address_of, name_at};
 use crate::client::admin;
-use crate::confirm::{ConfirmArgs, MessageLossToConfirm};
+use crate::confirm::{ConfirmArgs, MessageLoss};
 use crate::global_args::GlobalArgs;
 use crate::output::{OutputFormat, TextTable, sanitize, time};
 
@@ -401,8 +401,7 @@ async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
             "this hides messages of {topic}: {}",
             hiding_reasons.join("; ")
         );
-        args.confirm
-            .confirm(MessageLossToConfirm::Hidden, &effect)?;
+        args.confirm.confirm(MessageLoss::Hidden, &effect)?;
     }
 
     let report = admin.apply_topic_changes(&changes).await;
@@ -436,8 +435,7 @@ async fn delete(admin: &AdminClient, args: &TopicDeleteArgs) -> Result<()> {
     }
 
     let effect = format!("this deletes the topic {topic} with all its messages");
-    args.confirm
-        .confirm(MessageLossToConfirm::Deleted, &effect)?;
+    args.confirm.confirm(MessageLoss::Deleted, &effect)?;
     admin
         .delete_topic(&masters, topic, cluster)
         .await

@@ -397,7 +397,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_broker_that_does_not_use_its_users_is_named_with_the_reason() {
+    fn disabled_authentication_is_reported_with_its_reason() {
         let config = |keys: &[&str]| {
             keys.iter()
                 .map(|key| ((*key).to_owned(), "true".to_owned()))

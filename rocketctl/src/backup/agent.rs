@@ -77,7 +77,7 @@ struct CreateBackupQueryParams {
 /// The response to a request for a named backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct CreateNamedBackupResponse {
+pub(crate) struct NamedBackupResponse {
     /// The backup, once it has been made.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) backup: Option<NamedBackup>,
@@ -114,12 +114,12 @@ struct BackupAgentStatus {
     /// [`backup::BackupCreateOutcome::lagging_store_end_phy_offset`] of the last attempt.
     lagging_store_end_phy_offset: Option<u64>,
     last_attempt_at: Option<Instant>,
-    named_backups: BTreeMap<String, NamedBackupRequestState>,
+    named_backups: BTreeMap<String, NamedBackupRequest>,
 }
 
 /// A request for a named backup, and its outcome.
 #[derive(Debug)]
-struct NamedBackupRequestState {
+struct NamedBackupRequest {
     request: CreateBackupQueryParams,
     requested_at: Instant,
     result: Option<NamedBackup>,
@@ -171,7 +171,7 @@ impl BackupAgentStatus {
 
 /// The state that the backup loop shares with the HTTP handlers.
 #[derive(Debug, Default)]
-struct SharedBackupAgentState {
+struct AgentState {
     status: Mutex<BackupAgentStatus>,
     /// Requests for backups must be signed with this secret.
     request_signing_key: Option<SigningKey>,
@@ -180,7 +180,7 @@ struct SharedBackupAgentState {
     drills: Option<RestoreDrillScheduler>,
 }
 
-impl SharedBackupAgentState {
+impl AgentState {
     /// Returns whether a request for a backup is correctly signed, or needs no signature.
     fn is_authorized(&self, uri: &Uri, headers: &HeaderMap) -> bool {
         let Some(secret) = &self.request_signing_key else {
@@ -199,7 +199,7 @@ impl SharedBackupAgentState {
         &self,
         name: &str,
         params: CreateBackupQueryParams,
-    ) -> Option<CreateNamedBackupResponse> {
+    ) -> Option<NamedBackupResponse> {
         let mut status = self.status.lock();
         if let Some(entry) = status.named_backups.get(name)
             && entry.request.id == params.id
@@ -214,7 +214,7 @@ impl SharedBackupAgentState {
                 .is_name_taken
                 .then(name_taken_error)
                 .or_else(|| status.error.clone());
-            return Some(CreateNamedBackupResponse { backup, error });
+            return Some(NamedBackupResponse { backup, error });
         }
 
         // Make room by forgetting the completed requests.
@@ -227,7 +227,7 @@ impl SharedBackupAgentState {
             return None;
         }
 
-        let entry = NamedBackupRequestState {
+        let entry = NamedBackupRequest {
             request: params,
             requested_at: Instant::now(),
             result: None,
@@ -235,7 +235,7 @@ impl SharedBackupAgentState {
         };
         status.named_backups.insert(name.to_owned(), entry);
         self.backup_requested.notify_one();
-        Some(CreateNamedBackupResponse::default())
+        Some(NamedBackupResponse::default())
     }
 
     /// Returns the requests that still wait for their backup, each with its name and the time until
@@ -338,9 +338,9 @@ impl SharedBackupAgentState {
 
 /// Returns the metrics page of a sidecar that has just started.
 pub(super) fn metrics() -> String {
-    let state = SharedBackupAgentState {
+    let state = AgentState {
         drills: Some(RestoreDrillScheduler::default()),
-        ..SharedBackupAgentState::default()
+        ..AgentState::default()
     };
     state.metrics()
 }
@@ -359,14 +359,14 @@ pub(super) async fn run(args: &BackupCreateArgs, every: Duration) -> Result<()> 
         signal(SignalKind::terminate()).context("cannot install the handler for SIGTERM")?;
 
     let secret = std::env::var(SECRET).ok().filter(|text| !text.is_empty());
-    let shared = Arc::new(SharedBackupAgentState {
+    let shared = Arc::new(AgentState {
         request_signing_key: secret.map(|text| SigningKey::new(&text)),
         store_root: args.store.clone(),
         drills: args
             .drill_every
             .zip(args.drill_dir.clone())
             .map(|(every, directory)| RestoreDrillScheduler::new(every, directory)),
-        ..SharedBackupAgentState::default()
+        ..AgentState::default()
     });
     {
         let mut status = shared.status.lock();
@@ -408,7 +408,7 @@ struct BackupAgent {
     repository: ReloadingBackupRepository,
     retention: Option<Duration>,
     last_pruned_at: Option<Instant>,
-    shared: Arc<SharedBackupAgentState>,
+    shared: Arc<AgentState>,
 }
 
 impl BackupAgent {
@@ -568,7 +568,7 @@ impl BackupAgent {
 }
 
 /// Starts the agent's HTTP server in a background task.
-fn serve(address: SocketAddr, shared: Arc<SharedBackupAgentState>) -> Result<()> {
+fn serve(address: SocketAddr, shared: Arc<AgentState>) -> Result<()> {
     let (socket, _) =
         listen::bind(address).with_context(|| format!("cannot listen on {address}"))?;
     let listener = socket.register()?;
@@ -591,7 +591,7 @@ fn serve(address: SocketAddr, shared: Arc<SharedBackupAgentState>) -> Result<()>
     Ok(())
 }
 
-async fn get_health(State(shared): State<Arc<SharedBackupAgentState>>) -> (StatusCode, String) {
+async fn get_health(State(shared): State<Arc<AgentState>>) -> (StatusCode, String) {
     let failure = shared.status.lock().failure(now_ms());
     match failure {
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason),
@@ -599,17 +599,17 @@ async fn get_health(State(shared): State<Arc<SharedBackupAgentState>>) -> (Statu
     }
 }
 
-async fn get_metrics(State(shared): State<Arc<SharedBackupAgentState>>) -> Response {
+async fn get_metrics(State(shared): State<Arc<AgentState>>) -> Response {
     let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     ([(CONTENT_TYPE, content_type)], shared.metrics()).into_response()
 }
 
-async fn get_report(State(shared): State<Arc<SharedBackupAgentState>>) -> Response {
+async fn get_report(State(shared): State<Arc<AgentState>>) -> Response {
     json(&shared.report())
 }
 
 async fn put_named_backup(
-    State(shared): State<Arc<SharedBackupAgentState>>,
+    State(shared): State<Arc<AgentState>>,
     uri: Uri,
     headers: HeaderMap,
     Path(name): Path<String>,
@@ -626,7 +626,7 @@ async fn put_named_backup(
 }
 
 async fn get_store(
-    State(shared): State<Arc<SharedBackupAgentState>>,
+    State(shared): State<Arc<AgentState>>,
     Path((namespace, pod)): Path<(String, String)>,
 ) -> Response {
     shared.has_data(&namespace, &pod)
@@ -664,18 +664,18 @@ mod tests {
     }
 
     #[test]
-    fn with_a_secret_only_signed_requests_are_admitted() {
+    fn with_a_secret_only_signed_requests_are_authorized() {
         let uri = Uri::from_static("/backups/a?id=1");
         let signed = |text: &str, by: &str| {
             let signature = SigningKey::new(by).sign(text).parse().unwrap();
             HeaderMap::from_iter([(AUTHORIZATION, signature)])
         };
-        let open = SharedBackupAgentState::default();
+        let open = AgentState::default();
         assert!(open.is_authorized(&uri, &HeaderMap::new()));
 
-        let guarded = SharedBackupAgentState {
+        let guarded = AgentState {
             request_signing_key: Some(SigningKey::new("x")),
-            ..SharedBackupAgentState::default()
+            ..AgentState::default()
         };
         assert!(guarded.is_authorized(&uri, &signed("/backups/a?id=1", "x")));
 
@@ -689,8 +689,8 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_asked_for_once_by_each_id() {
-        let shared = SharedBackupAgentState::default();
+    fn repeated_requests_for_a_named_backup_are_deduplicated_by_id() {
+        let shared = AgentState::default();
         let wish = |id: &str| CreateBackupQueryParams {
             id: id.to_owned(),
             keep_seconds: None,
@@ -698,7 +698,7 @@ mod tests {
         for _ in 0..2 {
             assert_eq!(
                 shared.request_backup("a", wish("1")),
-                Some(CreateNamedBackupResponse::default())
+                Some(NamedBackupResponse::default())
             );
             let open = shared.pending_requests();
             assert_eq!(

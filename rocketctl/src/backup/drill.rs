@@ -362,7 +362,7 @@ async fn check_store(
     name_servers: &str,
     saved_end: u64,
 ) -> Result<i64> {
-    let mut broker = RestoreDrillBrokerProcess::start(store, member_id, name_servers)?;
+    let mut broker = DrillBroker::start(store, member_id, name_servers)?;
     let check_result = broker.check(saved_end).await;
     broker
         .process
@@ -373,13 +373,13 @@ async fn check_store(
 }
 
 /// The process that serves the restored store, and a client for it.
-struct RestoreDrillBrokerProcess {
+struct DrillBroker {
     process: Child,
     log: PathBuf,
     admin: AdminClient,
 }
 
-impl RestoreDrillBrokerProcess {
+impl DrillBroker {
     /// Returns the configuration of the drill's broker, whose only user is `user`.
     fn config(
         store: &Path,
@@ -530,7 +530,7 @@ mod tests {
 
     /// Later versions must be able to read the history that this version stores.
     #[test]
-    fn the_stored_history_keeps_its_names() {
+    fn the_stored_drill_history_keeps_its_field_names() {
         let stored = r#"{"began":1,"unfinished":2,"last":{"time":3,"durationMs":4,"error":"x"},"succeeded":5}"#;
         let history: RestoreDrillHistory = serde_json::from_str(stored).unwrap();
         assert_eq!(serde_json::to_string(&history).unwrap(), stored);

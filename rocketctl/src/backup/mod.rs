@@ -17,7 +17,7 @@ use operator_core::names;
 use protocol::wording::plural;
 use serde::Serialize;
 
-use crate::confirm::{ConfirmArgs, MessageLossToConfirm};
+use crate::confirm::{ConfirmArgs, MessageLoss};
 use crate::output::{OutputFormat, TextTable, format_duration, or_dash, time};
 use crate::time_args::{at, before, duration, now_ms};
 
@@ -283,7 +283,7 @@ async fn prune(args: &BackupPruneArgs) -> Result<()> {
         ));
     }
     args.confirm
-        .confirm(MessageLossToConfirm::Deleted, &effects.join("; "))?;
+        .confirm(MessageLoss::Deleted, &effects.join("; "))?;
 
     if let Some(name) = &args.name {
         repository.remove_name(name).await?;
@@ -303,8 +303,7 @@ async fn prune(args: &BackupPruneArgs) -> Result<()> {
 async fn create(args: &BackupCreateArgs) -> Result<()> {
     if args.keep.is_some() {
         let effect = format!("this deletes the older backups in {}", args.to);
-        args.confirm
-            .confirm(MessageLossToConfirm::Deleted, &effect)?;
+        args.confirm.confirm(MessageLoss::Deleted, &effect)?;
     }
     if let Some(every) = args.every {
         return agent::run(args, every).await;
@@ -424,7 +423,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_stays_with_its_backup_until_its_time_is_over() {
+    fn a_backup_keeps_its_name_until_the_name_expires() {
         let named = |until: Option<i64>| -> NamedBackup {
             let named = serde_json::json!({
                 "manifest": "", "time": 0, "bytes": 0, "id": "", "keepUntil": until

@@ -86,7 +86,7 @@ impl RestorePodFromBackupArgs {
     }
 
     /// Asks each other member of a group once whether it has data, and combines the responses.
-    async fn other_members(&self, namespace: &str, group: i32) -> Result<PeerReplicaDataPresence> {
+    async fn other_members(&self, namespace: &str, group: i32) -> Result<PeerData> {
         let group_numbers = self.numbers(GROUPS_KEY)?;
         let member_counts = self.numbers(MEMBERS_KEY)?;
         let (_, member_count) = group_numbers
@@ -105,26 +105,23 @@ impl RestorePodFromBackupArgs {
                 let address = configured_address.unwrap_or_else(|| format!("{host}:{BACKUP_PORT}"));
 
                 match backup_agent::has_data(&address, namespace, &pod).await {
-                    Ok(true) => PeerReplicaDataPresence::Present(pod),
-                    Ok(false) => PeerReplicaDataPresence::Absent,
-                    Err(error) => PeerReplicaDataPresence::Unknown(format!(
+                    Ok(true) => PeerData::Present(pod),
+                    Ok(false) => PeerData::Absent,
+                    Err(error) => PeerData::Unknown(format!(
                         "{pod} may have newer messages than the backup, but {error}"
                     )),
                 }
             });
 
         let responses = join_all(requests).await;
-        Ok(responses
-            .into_iter()
-            .max()
-            .unwrap_or(PeerReplicaDataPresence::Absent))
+        Ok(responses.into_iter().max().unwrap_or(PeerData::Absent))
     }
 }
 
 /// Whether the other members of a group have data. When responses are combined, a later variant
 /// takes precedence over an earlier one.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum PeerReplicaDataPresence {
+enum PeerData {
     /// No member has data.
     Absent,
     /// A member could not be queried, for this reason.
@@ -194,9 +191,9 @@ async fn wait_for_backup(
         // Ask the members first, so that a group with data does not depend on the object store.
         let peer_data = match &args.when_empty {
             Some(namespace) => args.other_members(namespace, group).await?,
-            None => PeerReplicaDataPresence::Absent,
+            None => PeerData::Absent,
         };
-        if let PeerReplicaDataPresence::Present(pod) = &peer_data {
+        if let PeerData::Present(pod) = &peer_data {
             say!("{pod} has data, so nothing is restored");
             return Ok(None);
         }
@@ -213,7 +210,7 @@ async fn wait_for_backup(
         }
 
         // A member that does not respond may have newer messages than the backup.
-        let PeerReplicaDataPresence::Unknown(why) = peer_data else {
+        let PeerData::Unknown(why) = peer_data else {
             return Ok(chosen_backup);
         };
         if started_at.elapsed() > MEMBERS_TIMEOUT {
@@ -407,7 +404,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_group_begins_when_all_groups_can_and_each_member_has_a_store() {
+    async fn a_group_is_restored_only_if_all_can_be_and_each_dledger_member_gets_a_store() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         let groups = at("groups");

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value, json};
 
 use super::{
-    ConvertedRocketClusterManifest, LegacyClusterToConvert, MasterElectionBackend, add, name_of,
-    number, pod_settings, storage,
+    ConvertedCluster, LegacyCluster, MasterElectionBackend, add, name_of, number, pod_settings,
+    storage,
 };
 
 const EXTRA_ENV: &str = "kubeblocks.io/extra-env";
@@ -16,7 +16,7 @@ const EXTRA_ENV: &str = "kubeblocks.io/extra-env";
 const ADDON_KEYS: &str =
     "flushDiskType=SYNC_FLUSH\nautoCreateTopicEnable=false\nmaxMessageSize=5242880\n";
 
-pub(super) fn convert(objects: &[Value]) -> impl Iterator<Item = ConvertedRocketClusterManifest> {
+pub(super) fn convert(objects: &[Value]) -> impl Iterator<Item = ConvertedCluster> {
     objects.iter().filter_map(|object| {
         let version = object["apiVersion"].as_str()?;
         if object["kind"] != "Cluster" || !version.starts_with("apps.kubeblocks.io/") {
@@ -78,20 +78,16 @@ fn rendered_files<'a>(cluster: &Value, objects: &'a [Value]) -> Vec<&'a str> {
         .collect()
 }
 
-fn convert_cluster(
-    cluster: &Value,
-    sharding: &Value,
-    objects: &[Value],
-) -> ConvertedRocketClusterManifest {
+fn convert_cluster(cluster: &Value, sharding: &Value, objects: &[Value]) -> ConvertedCluster {
     let template = &sharding["template"];
     let files = rendered_files(cluster, objects);
-    let mut old = LegacyClusterToConvert {
+    let mut old = LegacyCluster {
         name: name_of(cluster).to_owned(),
         broker_group_count: number(&sharding["shards"]).max(1),
         slaves_per_broker_group: (number(&template["replicas"]) - 1).max(0),
         is_sync_replication: Some(false),
         broker_confs: vec![files.first().copied().unwrap_or(ADDON_KEYS)],
-        ..LegacyClusterToConvert::default()
+        ..LegacyCluster::default()
     };
 
     let extra = extra_env(cluster).unwrap_or_else(|error| {
@@ -187,7 +183,7 @@ mod tests {
 
     #[test]
     fn shards_become_groups_with_their_names_and_keys() {
-        let ConvertedRocketClusterManifest { cluster, warnings } = converted(CLUSTER);
+        let ConvertedCluster { cluster, warnings } = converted(CLUSTER);
         assert_eq!(
             cluster["spec"],
             json!({
@@ -220,7 +216,7 @@ mod tests {
             .replace("shardings", "shardingSpecs")
             .replace("clusterDef", "clusterDefinitionRef")
             .replace("ENABLE_ACL", "ENABLE_DLEDGER");
-        let ConvertedRocketClusterManifest { cluster, warnings } = converted(&text);
+        let ConvertedCluster { cluster, warnings } = converted(&text);
         assert_eq!(cluster["spec"]["mode"], "dledger");
         assert_eq!(
             cluster["spec"]["broker"]["config"]["flushDiskType"],

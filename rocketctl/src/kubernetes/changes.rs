@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_change_does() {
+    fn the_plan_lists_the_effects_of_a_spec_change() {
         let old = cluster("{mode: multi-master}");
         for (spec, expected) in [
             ("{mode: multi-master}", vec![]),
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn whose_keys_a_change_moves() {
+    fn the_plan_lists_ordered_topics_whose_keys_move() {
         let topic = serde_json::json!({
             "metadata": {"name": "orders"},
             "spec": {"clusterRef": {"name": "demo"}, "messageType": "FIFO"},

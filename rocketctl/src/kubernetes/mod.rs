@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_by_the_end_of_their_names() {
+    fn pods_are_found_by_name_suffix() {
         let pods = ["demo-broker-0-1", "demo-broker-10-1"];
         assert_eq!(find(&pods, "broker-0-1"), Some("demo-broker-0-1"));
         assert_eq!(find(&pods, "10-1"), Some("demo-broker-10-1"));

@@ -16,7 +16,7 @@ use remoting::tls::ClientTlsPemBundle;
 use remoting::{ClientConfig, Credentials, RemotingClient, TlsContext};
 
 use super::Kubectl;
-use crate::admin::failover::{self, QueriedBrokerElectionStatus};
+use crate::admin::failover::{self, ElectionStatus};
 use crate::client::block_on;
 
 /// Forwards a local address to a port of a pod until it is dropped.
@@ -76,9 +76,9 @@ pub(super) fn run(kubectl: &Kubectl, name: &str, pod: &str, accept_loss: bool) -
     block_on(async {
         let client = RemotingClient::new(config);
         let admin = AdminClient::new(client.clone(), "");
-        match QueriedBrokerElectionStatus::of(&admin, &broker.address).await? {
-            QueriedBrokerElectionStatus::Fixed => Err(failover::fixed_roles_error(&pod)),
-            QueriedBrokerElectionStatus::Controller(status) => {
+        match ElectionStatus::of(&admin, &broker.address).await? {
+            ElectionStatus::Fixed => Err(failover::fixed_roles_error(&pod)),
+            ElectionStatus::Controller(status) => {
                 let group = &status.report.broker_name;
                 let id = status.report.id;
                 let name_server = forward_name_server(kubectl, name)?;
@@ -87,7 +87,7 @@ pub(super) fn run(kubectl: &Kubectl, name: &str, pod: &str, accept_loss: bool) -
                     .await
                     .map(drop)
             }
-            QueriedBrokerElectionStatus::DLedger(status) => {
+            ElectionStatus::DLedger(status) => {
                 let position = names::group_of(&pod).zip(names::member_ordinal(&status.leader_id));
                 let (group, ordinal) =
                     position.with_context(|| failover::no_dledger_leader(&status.group))?;

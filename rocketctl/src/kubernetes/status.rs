@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_in_words() {
+    fn status_and_plan_are_formatted_as_text() {
         let now = "2026-01-01T00:02:00Z".parse().unwrap();
         assert_eq!(
             text(&rolling(), now),

@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prediction_in_words() {
+    fn a_prediction_is_formatted_as_text() {
         let report = ImpactReport {
             prediction: LossPrediction {
                 lost_pods: vec!["demo-broker-0-0".to_owned()],

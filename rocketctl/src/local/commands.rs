@@ -16,18 +16,18 @@ use futures::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::roles::broker_roles;
-use super::supervisor::{self, LocalClusterSupervisor, prepare};
+use super::supervisor::{self, Supervisor, prepare};
 use crate::admin::cluster;
 use crate::admin::failover::summary;
 use crate::admin::names::is_called;
 use crate::client::block_on;
-use crate::confirm::{ConfirmArgs, MessageLossToConfirm};
+use crate::confirm::{ConfirmArgs, MessageLoss};
 use crate::console::ConsoleServer;
 use crate::manifest::{self, ClusterManifest, ManifestFiles};
 use crate::output::{Colour, OutputFormat, TextTable, coloured, format_duration};
 use crate::state::{
     ConfiguredBrokerRole, LocalClusterDir, LocalClusterPhase, LocalClusterState,
-    LocalClustersRootDir, LocalPodPhase, LocalPodState, LocalSupervisorFileLock, select,
+    LocalClustersRootDir, LocalPodPhase, LocalPodState, SupervisorLock, select,
 };
 
 /// How often the supervisor's state file is polled.
@@ -39,7 +39,7 @@ const EXPLAIN_WAIT_AFTER: Duration = Duration::from_secs(4);
 const DOWN_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Args, Debug)]
-pub(crate) struct LocalClusterUpArgs {
+pub(crate) struct UpArgs {
     /// YAML file, or - for standard input; may be repeated. If the files contain no RocketCluster,
     /// their topics, consumer groups and users are added to the running cluster that they refer to
     #[arg(short = 'f', long = "file", value_name = "FILE", required = true)]
@@ -73,7 +73,7 @@ pub(crate) struct LocalClusterUpArgs {
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Args, Debug)]
-pub(crate) struct LocalClusterDownArgs {
+pub(crate) struct DownArgs {
     /// Cluster, as NAME or NAMESPACE/NAME (default: the only one)
     pub(crate) cluster: Option<String>,
     /// Also delete the cluster's messages and other data, its logs and its assigned addresses
@@ -84,7 +84,7 @@ pub(crate) struct LocalClusterDownArgs {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct LocalClusterStatusArgs {
+pub(crate) struct StatusArgs {
     /// Cluster, as NAME or NAMESPACE/NAME (default: all)
     pub(crate) cluster: Option<String>,
     /// Output format
@@ -93,7 +93,7 @@ pub(crate) struct LocalClusterStatusArgs {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct LocalPodLogsArgs {
+pub(crate) struct LogsArgs {
     /// Name of a pod, or a suffix such as `broker-0-0` (default: all pods)
     pod: Option<String>,
     /// Keep printing new lines as they are written
@@ -108,7 +108,7 @@ pub(crate) struct LocalPodLogsArgs {
 }
 
 /// Starts the cluster that the files describe, or applies them to it if it is already running.
-pub(crate) fn up(root: &LocalClustersRootDir, args: &LocalClusterUpArgs) -> Result<()> {
+pub(crate) fn up(root: &LocalClustersRootDir, args: &UpArgs) -> Result<()> {
     let files = ManifestFiles::read(&args.files)?;
     let has_cluster = files.has_cluster();
     // A detached supervisor is started with a manifest that is already complete.
@@ -177,11 +177,7 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &LocalClusterUpArgs) -> Resu
 }
 
 /// Warns about console settings that cannot take effect while the cluster is running.
-fn warn_about_console_changes(
-    args: &LocalClusterUpArgs,
-    new: &ClusterManifest,
-    old: Option<&ClusterManifest>,
-) {
+fn warn_about_console_changes(args: &UpArgs, new: &ClusterManifest, old: Option<&ClusterManifest>) {
     let had_console = old.is_some_and(|old| old.console.is_some());
     let adds_console = new.console.is_some() && !had_console;
     if args.console.is_some() || adds_console {
@@ -212,10 +208,7 @@ fn reject_group_removal(old: &ClusterManifest, new: &ClusterManifest) -> Result<
 }
 
 /// Binds the console's port, if `--console` or the manifest asks for a console.
-fn open_console(
-    args: &LocalClusterUpArgs,
-    manifest: &ClusterManifest,
-) -> Result<Option<ConsoleServer>> {
+fn open_console(args: &UpArgs, manifest: &ClusterManifest) -> Result<Option<ConsoleServer>> {
     let settings = console::ConsoleSettings {
         allow_changes: args.allow_changes
             || manifest.console.as_ref().is_some_and(|c| c.allow_changes),
@@ -233,12 +226,12 @@ fn open_console(
 /// cluster is running.
 fn run_supervisor(
     directory: &LocalClusterDir,
-    args: &LocalClusterUpArgs,
-    lock: LocalSupervisorFileLock,
+    args: &UpArgs,
+    lock: SupervisorLock,
     manifest: ClusterManifest,
     mut console: Option<ConsoleServer>,
 ) -> Result<()> {
-    let supervisor = LocalClusterSupervisor::new(directory.clone(), lock)?;
+    let supervisor = Supervisor::new(directory.clone(), lock)?;
     let mut progress = ProgressPrinter::new(Instant::now(), args.supervise);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -275,7 +268,7 @@ fn show_console(console: ConsoleServer, name_servers: &[String]) -> Result<()> {
 /// cluster is ready. If the manifest is unchanged, it only reports that.
 fn update(
     directory: &LocalClusterDir,
-    args: &LocalClusterUpArgs,
+    args: &UpArgs,
     label: &Path,
     text: &str,
     new: &ClusterManifest,
@@ -297,7 +290,7 @@ fn update(
 
     let is_same = |old: &ClusterManifest| {
         old.resource == new.resource
-            && old.topics_groups_and_users == new.topics_groups_and_users
+            && old.metadata_objects == new.metadata_objects
             && old.secrets == new.secrets
     };
     if old.is_some_and(is_same) && state.phase == LocalClusterPhase::Running {
@@ -328,8 +321,8 @@ fn update(
 /// Prints one line for each topic, consumer group and user that is new or has changed.
 fn print_applied_objects(new: &ClusterManifest, old: Option<&ClusterManifest>) {
     let has_users = new.cluster.security.authentication.is_some();
-    let new_objects = &new.topics_groups_and_users;
-    let old_objects = old.map(|old| &old.topics_groups_and_users);
+    let new_objects = &new.metadata_objects;
+    let old_objects = old.map(|old| &old.metadata_objects);
     let users = if has_users {
         &new_objects.users[..]
     } else {
@@ -361,7 +354,7 @@ fn print_applied_objects(new: &ClusterManifest, old: Option<&ClusterManifest>) {
 fn detach(
     root: &LocalClustersRootDir,
     directory: &LocalClusterDir,
-    args: &LocalClusterUpArgs,
+    args: &UpArgs,
     console: Option<SocketAddr>,
 ) -> Result<()> {
     let log = directory.logs().join("supervisor.log");
@@ -492,7 +485,7 @@ fn signal(pid: u32, signal: Signal) -> Result<()> {
     Ok(kill_process(pid, signal)?)
 }
 
-pub(crate) fn down(root: &LocalClustersRootDir, args: &LocalClusterDownArgs) -> Result<()> {
+pub(crate) fn down(root: &LocalClustersRootDir, args: &DownArgs) -> Result<()> {
     let running_clusters: Vec<_> = root
         .clusters()?
         .into_iter()
@@ -508,8 +501,7 @@ pub(crate) fn down(root: &LocalClustersRootDir, args: &LocalClusterDownArgs) -> 
 
     if args.delete_data {
         let effect = format!("this deletes {title} with all its messages");
-        args.confirm
-            .confirm(MessageLossToConfirm::Deleted, &effect)?;
+        args.confirm.confirm(MessageLoss::Deleted, &effect)?;
     }
 
     if directory.is_running() {
@@ -562,7 +554,7 @@ fn stop_cluster(directory: &LocalClusterDir) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn status(root: &LocalClustersRootDir, args: &LocalClusterStatusArgs) -> Result<()> {
+pub(crate) fn status(root: &LocalClustersRootDir, args: &StatusArgs) -> Result<()> {
     let mut directories = root.clusters()?;
     if args.cluster.is_some() {
         directories = vec![select(directories, args.cluster.as_deref(), "known")?];
@@ -925,7 +917,7 @@ fn client_settings(state: &LocalClusterState) -> String {
     lines.join("\n")
 }
 
-pub(crate) fn logs(root: &LocalClustersRootDir, args: &LocalPodLogsArgs) -> Result<()> {
+pub(crate) fn logs(root: &LocalClustersRootDir, args: &LogsArgs) -> Result<()> {
     let directory = select(root.clusters()?, args.cluster.as_deref(), "known")?;
     let paths = log_paths(&directory, args.pod.as_deref())?;
 

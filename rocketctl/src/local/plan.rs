@@ -20,10 +20,10 @@ use operator_core::build::{
 };
 use operator_core::validate::{PasswordRotation, ValidatedTlsSpec};
 
-pub(crate) use self::backup::LocalHelperContainerSpec;
+pub(crate) use self::backup::HelperContainerSpec;
 use crate::state::ConfiguredBrokerRole;
 use crate::state::network::{
-    FIRST_BROKER, FIRST_NAME_SERVER, LocalClusterLoopbackNetwork, LocalPodAddressAllocator,
+    FIRST_BROKER, FIRST_NAME_SERVER, LoopbackNetwork, PodAddressAllocator,
 };
 use crate::state::secrets::{self, KubeSecretsByName};
 
@@ -86,9 +86,9 @@ pub(crate) struct LocalPodSpec {
     /// The internal user with which the broker signs its requests.
     pub(crate) signing_user: Option<PasswordRotation>,
     /// The process that restores a backup. It runs to completion before the broker starts.
-    pub(crate) restore_init_container: Option<LocalHelperContainerSpec>,
+    pub(crate) restore_init_container: Option<HelperContainerSpec>,
     /// The process that makes backups. It runs alongside the broker.
-    pub(crate) backup_sidecar: Option<LocalHelperContainerSpec>,
+    pub(crate) backup_sidecar: Option<HelperContainerSpec>,
 }
 
 impl LocalPodSpec {
@@ -129,7 +129,7 @@ pub(crate) struct LocalClusterPlan {
     pub(crate) name_servers: Vec<SocketAddr>,
 }
 
-struct LocalPodWithAddress<'a> {
+struct PlacedPod<'a> {
     name: String,
     labels: BTreeMap<String, String>,
     stateful_set: &'a StatefulSet,
@@ -143,7 +143,7 @@ struct LocalPodWithAddress<'a> {
 pub(crate) fn plan(
     objects: &DesiredKubeObjects,
     secrets: &KubeSecretsByName,
-    addresses: &mut LocalPodAddressAllocator,
+    addresses: &mut PodAddressAllocator,
     directory: &Path,
 ) -> Result<LocalClusterPlan> {
     let all_pods = place_pods(objects, addresses)?;
@@ -185,8 +185,8 @@ pub(crate) fn plan(
 /// Expands the StatefulSets into pods and assigns an address to each. Name servers come first.
 fn place_pods<'a>(
     objects: &'a DesiredKubeObjects,
-    addresses: &mut LocalPodAddressAllocator,
-) -> Result<Vec<LocalPodWithAddress<'a>>> {
+    addresses: &mut PodAddressAllocator,
+) -> Result<Vec<PlacedPod<'a>>> {
     let mut placed = Vec::new();
     for stateful_set in &objects.stateful_sets {
         let name = name_of(&stateful_set.metadata.name)?;
@@ -217,7 +217,7 @@ fn place_pods<'a>(
             );
 
             let network_slot = addresses.assign_slot(&pod, first_slot)?;
-            placed.push(LocalPodWithAddress {
+            placed.push(PlacedPod {
                 name: pod,
                 labels,
                 stateful_set,
@@ -236,7 +236,7 @@ fn name_of(name: &Option<String>) -> Result<&str> {
     name.as_deref().context("an object has no name")
 }
 
-fn pod_spec<'a>(pod: &LocalPodWithAddress<'a>) -> Result<&'a PodSpec> {
+fn pod_spec<'a>(pod: &PlacedPod<'a>) -> Result<&'a PodSpec> {
     pod.stateful_set
         .spec
         .as_ref()
@@ -246,7 +246,7 @@ fn pod_spec<'a>(pod: &LocalPodWithAddress<'a>) -> Result<&'a PodSpec> {
 
 /// The pod's server container. Fails if the pod has other containers than the operator's own
 /// restore and backup containers.
-fn container<'a>(pod: &LocalPodWithAddress<'a>) -> Result<&'a Container> {
+fn container<'a>(pod: &PlacedPod<'a>) -> Result<&'a Container> {
     let spec = pod_spec(pod)?;
     let has_custom_init_container = spec
         .init_containers
@@ -276,7 +276,7 @@ fn container<'a>(pod: &LocalPodWithAddress<'a>) -> Result<&'a Container> {
 fn port_named(
     container: &Container,
     name: &str,
-    addresses: &LocalPodAddressAllocator,
+    addresses: &PodAddressAllocator,
     slot: u8,
 ) -> Result<u16> {
     let ports = container.ports.as_deref().unwrap_or_default();
@@ -304,8 +304,8 @@ fn configured_role(config: &Properties) -> ConfiguredBrokerRole {
 /// Translates a `host:port` whose host is the DNS name of a pod to that pod's local address.
 fn local_address(
     target: &str,
-    placed: &[LocalPodWithAddress<'_>],
-    addresses: &LocalPodAddressAllocator,
+    placed: &[PlacedPod<'_>],
+    addresses: &PodAddressAllocator,
 ) -> Result<SocketAddr> {
     let (host, port) = target.rsplit_once(':').context("the address has no port")?;
     let port: i32 = port.parse().context("its port is not a number")?;
@@ -352,8 +352,8 @@ fn peer_list(members: &BTreeMap<String, String>) -> String {
 /// Like [`members_of`], but translates each member's address to its local address.
 fn local_members(
     peers: &str,
-    placed: &[LocalPodWithAddress<'_>],
-    addresses: &LocalPodAddressAllocator,
+    placed: &[PlacedPod<'_>],
+    addresses: &PodAddressAllocator,
 ) -> Result<BTreeMap<String, String>> {
     let mut members = members_of(peers)?;
     for target in members.values_mut() {
@@ -364,11 +364,11 @@ fn local_members(
 
 /// Translates one Kubernetes pod into the spec of a local process.
 fn make_pod(
-    pod: &LocalPodWithAddress<'_>,
-    all_pods: &[LocalPodWithAddress<'_>],
+    pod: &PlacedPod<'_>,
+    all_pods: &[PlacedPod<'_>],
     objects: &DesiredKubeObjects,
     secrets: &KubeSecretsByName,
-    addresses: &LocalPodAddressAllocator,
+    addresses: &PodAddressAllocator,
     directory: &Path,
     name_servers: &[SocketAddr],
 ) -> Result<LocalPodSpec> {
@@ -410,10 +410,7 @@ fn make_pod(
 
     // When all pods share one address, each has its own ports. The hosts file cannot map a name to
     // a port, so all settings that refer to other pods are overridden with local addresses.
-    if matches!(
-        addresses.network,
-        LocalClusterLoopbackNetwork::Shared { .. }
-    ) {
+    if matches!(addresses.network, LoopbackNetwork::Shared { .. }) {
         env.insert("ROCKETMQ_LISTEN_PORT".to_owned(), remoting.to_string());
         env.insert("ROCKETMQ_HTTP_PORT".to_owned(), http.to_string());
         override_controller_addresses(&mut env, config, all_pods, addresses)?;
@@ -434,7 +431,7 @@ fn make_pod(
     } else {
         None
     };
-    let containers = backup::LocalHelperContainerPlanner {
+    let containers = backup::HelperPlanner {
         pod,
         all_pods,
         objects,
@@ -473,7 +470,7 @@ fn make_pod(
 /// The files of the pod's ConfigMap volumes, by local path. Paths in their values are made local
 /// too.
 fn config_map_files(
-    pod: &LocalPodWithAddress<'_>,
+    pod: &PlacedPod<'_>,
     spec: &PodSpec,
     objects: &DesiredKubeObjects,
     mounts: &BTreeMap<String, PathBuf>,
@@ -510,11 +507,7 @@ fn config_map_files(
 }
 
 /// Adds the environment variables that a server needs only when it runs as a local process.
-fn add_local_env(
-    env: &mut BTreeMap<String, String>,
-    pod: &LocalPodWithAddress<'_>,
-    directory: &Path,
-) {
+fn add_local_env(env: &mut BTreeMap<String, String>, pod: &PlacedPod<'_>, directory: &Path) {
     env.insert("ROCKETMQ_BIND_ADDRESS".to_owned(), pod.ip.to_string());
     env.insert(
         "ROCKETMQ_HOSTS_FILE".to_owned(),
@@ -532,8 +525,8 @@ fn add_local_env(
 fn override_controller_addresses(
     env: &mut BTreeMap<String, String>,
     config: Option<&Properties>,
-    all_pods: &[LocalPodWithAddress<'_>],
-    addresses: &LocalPodAddressAllocator,
+    all_pods: &[PlacedPod<'_>],
+    addresses: &PodAddressAllocator,
 ) -> Result<()> {
     if let Some(text) = config.and_then(|config| config.get(CONTROLLER_PEERS)) {
         let peers = local_members(text, all_pods, addresses).context(CONTROLLER_PEERS)?;
@@ -560,9 +553,9 @@ fn override_controller_addresses(
 /// block of ports has room for it.
 fn override_broker_ports(
     env: &mut BTreeMap<String, String>,
-    pod: &LocalPodWithAddress<'_>,
+    pod: &PlacedPod<'_>,
     container: &Container,
-    addresses: &LocalPodAddressAllocator,
+    addresses: &PodAddressAllocator,
 ) -> Result<()> {
     let slot = pod.loopback_address_index;
     if let Ok(port) = port_named(container, "ha", addresses, slot) {
@@ -581,8 +574,8 @@ fn override_broker_ports(
 fn override_broker_addresses(
     env: &mut BTreeMap<String, String>,
     config: Option<&Properties>,
-    all_pods: &[LocalPodWithAddress<'_>],
-    addresses: &LocalPodAddressAllocator,
+    all_pods: &[PlacedPod<'_>],
+    addresses: &PodAddressAllocator,
     name_servers: &[SocketAddr],
 ) -> Result<()> {
     let value_of = |key: &str| config.and_then(|config| config.get(key));
@@ -620,7 +613,7 @@ fn probe_port(container: &Container) -> &str {
 
 /// Resolves a container's environment variables, including references to Secrets and pod fields.
 fn environment(
-    pod: &LocalPodWithAddress<'_>,
+    pod: &PlacedPod<'_>,
     variables: &[EnvVar],
     secrets: &KubeSecretsByName,
 ) -> BTreeMap<String, String> {
@@ -693,7 +686,7 @@ fn expand(text: &str, env: &BTreeMap<String, String>) -> String {
 /// Maps each mount path of the container to a local directory. `directory` is the cluster's data
 /// directory.
 fn mounts(
-    pod: &LocalPodWithAddress<'_>,
+    pod: &PlacedPod<'_>,
     spec: &PodSpec,
     container: &Container,
     secrets: &KubeSecretsByName,
@@ -786,7 +779,7 @@ fn map_values(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
 
 /// Generates the hosts file, which maps each Service's name to the addresses of the pods that it
 /// selects. Local Services have no address of their own, and clients need none.
-fn hosts(services: &[Service], placed: &[LocalPodWithAddress<'_>]) -> String {
+fn hosts(services: &[Service], placed: &[PlacedPod<'_>]) -> String {
     let mut out =
         String::from("# Written by rocketctl up: it replaces the DNS of a Kubernetes cluster.\n");
 
@@ -831,7 +824,7 @@ mod tests {
     use super::*;
     use crate::manifest;
 
-    fn planned(spec: &str, network: LocalClusterLoopbackNetwork) -> LocalClusterPlan {
+    fn planned(spec: &str, network: LoopbackNetwork) -> LocalClusterPlan {
         let text = format!(
             "apiVersion: rocketcluster.io/v1beta1\nkind: RocketCluster\nmetadata: {{name: demo, namespace: shop}}\nspec: {spec}\n"
         );
@@ -839,13 +832,13 @@ mod tests {
         plan(
             &operator_core::build::build(&manifest.cluster),
             &KubeSecretsByName::new(),
-            &mut LocalPodAddressAllocator::new(network),
+            &mut PodAddressAllocator::new(network),
             Path::new("/x/demo"),
         )
         .unwrap()
     }
 
-    const OWN: LocalClusterLoopbackNetwork = LocalClusterLoopbackNetwork::Own {
+    const OWN: LoopbackNetwork = LoopbackNetwork::Own {
         second: 9,
         third: 8,
     };
@@ -932,7 +925,7 @@ mod tests {
     fn with_one_address_ports_differ_and_names_are_not_needed() {
         let plan = planned(
             "{mode: single-master}",
-            LocalClusterLoopbackNetwork::Shared { first_port: 20_000 },
+            LoopbackNetwork::Shared { first_port: 20_000 },
         );
         let [name_server, broker] = plan.pods.as_slice() else {
             panic!("{plan:?}")
@@ -949,7 +942,7 @@ mod tests {
 
     #[test]
     fn brokers_of_a_group_find_each_other_on_one_address() {
-        let shared = || LocalClusterLoopbackNetwork::Shared { first_port: 20_000 };
+        let shared = || LoopbackNetwork::Shared { first_port: 20_000 };
         let plan = planned("{mode: 2m-2s-async}", shared());
         let slave = plan.pods.iter().find(|p| p.name == "demo-broker-1-1");
         let slave = slave.unwrap();
@@ -978,10 +971,8 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_is_no_pod_of_the_cluster_is_told() {
-        let addresses = LocalPodAddressAllocator::new(LocalClusterLoopbackNetwork::Shared {
-            first_port: 20_000,
-        });
+    fn an_address_of_an_unknown_pod_is_reported() {
+        let addresses = PodAddressAllocator::new(LoopbackNetwork::Shared { first_port: 20_000 });
         for (wrong, why) in [
             ("n0-nobody:10911", "there is no such pod"),
             ("n0-nobody:x", "its port is not a number"),
@@ -1012,7 +1003,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_and_paths() {
+    fn variables_are_expanded_and_paths_are_mapped() {
         let env = BTreeMap::from([("A".to_owned(), "1".to_owned())]);
         assert_eq!(expand("x$(A)$(B)$$(A) $", &env), "x1$(B)$(A) $");
         let mounts = BTreeMap::from([
@@ -1030,7 +1021,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_configuration_restarts_the_pod_and_a_change_of_members_nobody() {
+    fn a_config_change_needs_a_restart_but_a_membership_change_does_not() {
         let before = planned("{mode: single-master}", OWN);
         let after = planned(
             "{mode: single-master, broker: {config: {flushDiskType: SYNC_FLUSH}}}",
@@ -1040,10 +1031,7 @@ mod tests {
         assert!(before.pods[0].needs_no_restart(&after.pods[0]));
         assert!(!before.pods[1].needs_no_restart(&after.pods[1]));
 
-        for network in [
-            OWN,
-            LocalClusterLoopbackNetwork::Shared { first_port: 20_000 },
-        ] {
+        for network in [OWN, LoopbackNetwork::Shared { first_port: 20_000 }] {
             let members = |count: i32| {
                 let spec = format!("{{mode: dledger, broker: {{replicasPerGroup: {count}}}}}");
                 let plan = planned(&spec, network);

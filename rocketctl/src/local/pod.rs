@@ -18,7 +18,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::plan::{LocalHelperContainerSpec, LocalPodSpec};
+use super::plan::{HelperContainerSpec, LocalPodSpec};
 use super::status_store::LocalClusterStateStore;
 use crate::state::{LocalPodPhase, SUPERVISED};
 
@@ -41,7 +41,7 @@ const MAX_LOG: u64 = 16 * 1024 * 1024;
 const LOG_TAIL: u64 = 4 * 1024;
 
 #[derive(Clone, Debug)]
-pub(crate) enum DesiredLocalPodState {
+pub(crate) enum DesiredPodState {
     Run {
         pod: Arc<LocalPodSpec>,
         revision: u64,
@@ -55,13 +55,13 @@ pub(crate) enum DesiredLocalPodState {
 /// dropped.
 pub(crate) async fn supervise(
     name: String,
-    mut desired: watch::Receiver<DesiredLocalPodState>,
+    mut desired: watch::Receiver<DesiredPodState>,
     status_store: Arc<LocalClusterStateStore>,
 ) {
     let mut backoff = INITIAL_BACKOFF;
     loop {
         let desired_state = desired.borrow_and_update().clone();
-        let DesiredLocalPodState::Run { pod, revision } = desired_state else {
+        let DesiredPodState::Run { pod, revision } = desired_state else {
             break;
         };
 
@@ -128,7 +128,7 @@ async fn run_processes(
     mut sidecar: Option<Child>,
     pod: &LocalPodSpec,
     revision: u64,
-    desired: &mut watch::Receiver<DesiredLocalPodState>,
+    desired: &mut watch::Receiver<DesiredPodState>,
     status_store: &LocalClusterStateStore,
 ) -> Option<String> {
     status_store.update(&pod.name, |p| {
@@ -181,7 +181,7 @@ fn now_ms() -> i64 {
 
 /// Runs the restore init container if the pod has one, then starts the server and its sidecar.
 async fn start(pod: &LocalPodSpec) -> Result<(Child, Option<Child>)> {
-    let run = |container: &LocalHelperContainerSpec, log: &Path| {
+    let run = |container: &HelperContainerSpec, log: &Path| {
         create(&container.directories, &container.files)?;
         spawn(&container.args, &container.env, log)
     };
@@ -261,7 +261,7 @@ async fn monitor(
     child: &mut Child,
     pod: &LocalPodSpec,
     revision: u64,
-    desired: &mut watch::Receiver<DesiredLocalPodState>,
+    desired: &mut watch::Receiver<DesiredPodState>,
     status_store: &LocalClusterStateStore,
 ) -> Option<io::Result<ExitStatus>> {
     let started = Instant::now();
@@ -348,23 +348,19 @@ fn mark_not_ready(name: &str, error: HttpError, status_store: &LocalClusterState
 /// is dropped.
 async fn wait_for_desired_change(
     running_revision: u64,
-    desired: &mut watch::Receiver<DesiredLocalPodState>,
+    desired: &mut watch::Receiver<DesiredPodState>,
 ) {
     while desired.changed().await.is_ok() {
         match &*desired.borrow_and_update() {
-            DesiredLocalPodState::Run { revision, .. } if *revision == running_revision => {}
+            DesiredPodState::Run { revision, .. } if *revision == running_revision => {}
             _ => return,
         }
     }
 }
 
 /// Sends SIGTERM to the process, and kills it once `grace` has expired or the desired state becomes
-/// [`DesiredLocalPodState::Kill`].
-async fn stop(
-    child: &mut Child,
-    grace: Duration,
-    desired: &mut watch::Receiver<DesiredLocalPodState>,
-) {
+/// [`DesiredPodState::Kill`].
+async fn stop(child: &mut Child, grace: Duration, desired: &mut watch::Receiver<DesiredPodState>) {
     let pid = child
         .id()
         .and_then(|id| i32::try_from(id).ok())
@@ -373,7 +369,7 @@ async fn stop(
 
     if is_signalled {
         let kill_requested = async {
-            while !matches!(*desired.borrow_and_update(), DesiredLocalPodState::Kill) {
+            while !matches!(*desired.borrow_and_update(), DesiredPodState::Kill) {
                 if desired.changed().await.is_err() {
                     return;
                 }

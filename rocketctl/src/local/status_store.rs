@@ -2,7 +2,7 @@ use anyhow::Result;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::state::secrets::LocalClusterCredentialPaths;
+use crate::state::secrets::LocalCredentialPaths;
 use crate::state::{LocalClusterDir, LocalClusterPhase, LocalClusterState, LocalPodState};
 
 /// The state of all pods. Tasks can wait for a change, and every change is also written to
@@ -25,7 +25,7 @@ impl LocalClusterStateStore {
             waiting_for: None,
             scale_in: None,
             name_servers: Vec::new(),
-            access: LocalClusterCredentialPaths::default(),
+            access: LocalCredentialPaths::default(),
             data_dir: directory.path.clone(),
             pods: Vec::new(),
         };

@@ -17,17 +17,17 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::plan::{self, LocalPodProgramKind, LocalPodSpec};
-use super::pod::{DesiredLocalPodState, supervise};
+use super::pod::{DesiredPodState, supervise};
 use super::status_store::LocalClusterStateStore;
 use crate::manifest::{self, ClusterManifest};
-use crate::state::network::{self, LocalPodAddressAllocator};
+use crate::state::network::{self, PodAddressAllocator};
 use crate::state::{
     ConfiguredBrokerRole, LocalClusterDir, LocalClusterPhase, LocalClusterState,
-    LocalClustersRootDir, LocalPodPhase, LocalPodState, LocalSupervisorFileLock, secrets,
+    LocalClustersRootDir, LocalPodPhase, LocalPodState, SupervisorLock, secrets,
 };
 
 struct LocalPodHandle {
-    desired: watch::Sender<DesiredLocalPodState>,
+    desired: watch::Sender<DesiredPodState>,
     pod: Arc<LocalPodSpec>,
     /// The pod's spec at its last start, without later changes of dynamic keys.
     spec_at_start: Arc<LocalPodSpec>,
@@ -47,14 +47,14 @@ impl LocalPodHandle {
     /// changed.
     fn update(&mut self, pod: &Arc<LocalPodSpec>) {
         self.pod = pod.clone();
-        self.desired.send_replace(DesiredLocalPodState::Run {
+        self.desired.send_replace(DesiredPodState::Run {
             pod: pod.clone(),
             revision: self.revision,
         });
     }
 }
 
-pub(crate) struct LocalClusterSupervisor {
+pub(crate) struct Supervisor {
     directory: LocalClusterDir,
     status_store: Arc<LocalClusterStateStore>,
     pods: BTreeMap<String, LocalPodHandle>,
@@ -64,7 +64,7 @@ pub(crate) struct LocalClusterSupervisor {
     desired_pods: Vec<Arc<LocalPodSpec>>,
     /// The last applied RocketCluster, against which the transition rules are checked.
     applied_resource: Option<Value>,
-    _lock: LocalSupervisorFileLock,
+    _lock: SupervisorLock,
 }
 
 /// Checks, without changing anything, that the final state of a manifest can be reached. The steps
@@ -72,12 +72,12 @@ pub(crate) struct LocalClusterSupervisor {
 pub(super) fn check(
     directory: &LocalClusterDir,
     manifest: &ClusterManifest,
-    addresses: &LocalPodAddressAllocator,
+    addresses: &PodAddressAllocator,
 ) -> Result<()> {
     let path = &directory.path;
     let cluster = &manifest.cluster;
     let now = jiff::Timestamp::now().as_second();
-    let users = manifest.topics_groups_and_users.users();
+    let users = manifest.metadata_objects.users();
     let secrets = secrets::prepare(path, cluster, &manifest.secrets, &users, now, false)?;
     plan::plan(&build(cluster), &secrets, &mut addresses.clone(), path).map(drop)
 }
@@ -99,7 +99,7 @@ pub(crate) fn prepare(
                 directory.namespace,
                 directory.name
             );
-            LocalPodAddressAllocator::new(network::choose(
+            PodAddressAllocator::new(network::choose(
                 &seed,
                 &root.networks()?,
                 uses_many_addresses,
@@ -114,8 +114,8 @@ pub(crate) fn prepare(
     directory.write_addresses(&addresses)
 }
 
-impl LocalClusterSupervisor {
-    pub(crate) fn new(directory: LocalClusterDir, lock: LocalSupervisorFileLock) -> Result<Self> {
+impl Supervisor {
+    pub(crate) fn new(directory: LocalClusterDir, lock: SupervisorLock) -> Result<Self> {
         Ok(Self {
             status_store: Arc::new(LocalClusterStateStore::new(directory.clone())?),
             directory,
@@ -186,7 +186,7 @@ impl LocalClusterSupervisor {
         read().map_err(|error| self.report_failure(&error)).ok()
     }
 
-    fn addresses(&self) -> Result<LocalPodAddressAllocator> {
+    fn addresses(&self) -> Result<PodAddressAllocator> {
         self.directory
             .addresses()?
             .context("addresses.json is missing")
@@ -230,7 +230,7 @@ impl LocalClusterSupervisor {
             });
         });
 
-        let (desired, receiver) = watch::channel(DesiredLocalPodState::Run {
+        let (desired, receiver) = watch::channel(DesiredPodState::Run {
             pod: pod.clone(),
             revision,
         });
@@ -254,7 +254,7 @@ impl LocalClusterSupervisor {
 
     async fn remove(&mut self, name: &str) {
         if let Some(handle) = self.pods.get(name) {
-            handle.desired.send_replace(DesiredLocalPodState::Stop);
+            handle.desired.send_replace(DesiredPodState::Stop);
             self.status_store
                 .wait_for_pod(name, |p| p.phase == LocalPodPhase::Stopped)
                 .await;
@@ -285,7 +285,7 @@ impl LocalClusterSupervisor {
                 .collect();
             for name in names {
                 if let Some(handle) = self.pods.remove(&name) {
-                    handle.desired.send_replace(DesiredLocalPodState::Stop);
+                    handle.desired.send_replace(DesiredPodState::Stop);
                     stopping.push((name, handle));
                 }
             }
@@ -301,7 +301,7 @@ impl LocalClusterSupervisor {
                             break;
                         }
                         _ = signals.next() => {
-                            handle.desired.send_replace(DesiredLocalPodState::Kill);
+                            handle.desired.send_replace(DesiredPodState::Kill);
                         }
                         _ = state_changes.changed() => show(&self.status_store.state()),
                     }

@@ -14,10 +14,10 @@ use operator_executor::metadata::{
 };
 
 use crate::client::admin;
-use crate::manifest::ManifestTopicsGroupsAndUsers;
+use crate::manifest::ManifestMetadata;
 use crate::state::secrets::KubeSecretsByName;
 
-impl ManifestTopicsGroupsAndUsers {
+impl ManifestMetadata {
     /// Creates or updates the topics, consumer groups and users on all masters, and deletes
     /// `removed_users`. `secrets` contains the passwords, including that of the initial user.
     ///

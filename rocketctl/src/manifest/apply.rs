@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_that_came_alone_stay_until_they_come_with_the_cluster() {
+    fn separately_applied_objects_are_kept_until_applied_with_the_cluster() {
         let mut stored = String::new();
         for (given, expected) in [
             ("Cluster:c:1 User:a:1 User:b:1", "c1 a1 b1"),

@@ -14,7 +14,7 @@ use crate::state::secrets::KubeSecretsByName;
 
 /// The topics, consumer groups and users of a file.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct ManifestTopicsGroupsAndUsers {
+pub(crate) struct ManifestMetadata {
     pub(crate) topics: Vec<DesiredMetadata>,
     pub(crate) groups: Vec<DesiredMetadata>,
     pub(crate) users: Vec<DesiredMetadata>,
@@ -26,7 +26,7 @@ pub(super) fn tenant_secret(namespace: &str, name: &str) -> String {
     format!("{namespace}_{name}")
 }
 
-impl ManifestTopicsGroupsAndUsers {
+impl ManifestMetadata {
     /// Reads the validated objects that belong to `cluster`. Adds a message to `problems` for each
     /// object that belongs to another cluster or exceeds the limits of its namespace.
     pub(crate) fn from_objects(

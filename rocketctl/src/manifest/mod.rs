@@ -20,7 +20,7 @@ use operator_core::validate::{
 use serde_json::{Map, Value};
 
 pub(crate) use self::apply::ManifestFiles;
-pub(crate) use self::metadata::ManifestTopicsGroupsAndUsers;
+pub(crate) use self::metadata::ManifestMetadata;
 use self::yaml::YamlError;
 use crate::state::secrets::{self, KubeSecretsByName};
 
@@ -53,7 +53,7 @@ pub(crate) struct ClusterManifest {
     /// pod.
     pub(crate) console: Option<ValidatedConsoleSpec>,
     /// Topics, consumer groups and users of the same file.
-    pub(crate) topics_groups_and_users: ManifestTopicsGroupsAndUsers,
+    pub(crate) metadata_objects: ManifestMetadata,
     /// Secrets of the same file.
     pub(crate) secrets: KubeSecretsByName,
     /// Problems of the objects other than the RocketCluster, for example that their cluster or
@@ -176,11 +176,8 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
     let rocket_cluster: RocketCluster =
         api::from_value_strict(&resource).map_err(ManifestProblems::one)?;
     let mut object_problems = Vec::new();
-    let declarations = ManifestTopicsGroupsAndUsers::from_objects(
-        &rocket_cluster,
-        &declared,
-        &mut object_problems,
-    )?;
+    let declarations =
+        ManifestMetadata::from_objects(&rocket_cluster, &declared, &mut object_problems)?;
     declarations.add_user_secrets(&mut secrets, &mut object_problems);
 
     // Check the cluster as the operator would. No image is pulled, so any valid image name will do.
@@ -212,7 +209,7 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
 
     Ok(ClusterManifest {
         object_problems,
-        topics_groups_and_users: declarations,
+        metadata_objects: declarations,
         secrets,
         resource,
         cluster,
@@ -674,7 +671,7 @@ mod tests {
     }
 
     #[test]
-    fn a_console_is_no_pod_here() {
+    fn a_local_console_does_not_run_as_a_pod() {
         let text = cluster("{mode: single-master, console: {allowChanges: true, ingress: {}}}");
         let manifest = parse(&text, None).unwrap();
         assert!(manifest.console.unwrap().allow_changes);
@@ -683,7 +680,7 @@ mod tests {
     }
 
     #[test]
-    fn every_mistake_is_a_sentence_with_its_place() {
+    fn every_validation_error_names_its_field() {
         assert!(problem("kind: Pod").contains("it contains no RocketCluster"));
         let unquoted = cluster("{mode: single-master}").replace(
             "{name: demo}",
@@ -735,7 +732,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_says_what_to_write() {
+    fn validation_errors_say_what_is_expected() {
         for (fields, expected) in [
             (
                 "broker: {storage: {size: 10GB}}",
@@ -762,7 +759,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_in_a_type_of_kubernetes_has_its_place() {
+    fn an_error_inside_a_kubernetes_type_names_its_field() {
         let sidecar = |fields: &str| {
             problem(&cluster(&format!(
                 "{{mode: dledger, broker: {{pod: {{sidecars: [{{name: a, {fields}}}]}}}}}}"
@@ -826,10 +823,7 @@ mod tests {
             )
         };
         let none = parse(&with("{clusterRef: {name: other}}"), None).unwrap();
-        assert_eq!(
-            none.topics_groups_and_users,
-            ManifestTopicsGroupsAndUsers::default()
-        );
+        assert_eq!(none.metadata_objects, ManifestMetadata::default());
         assert_eq!(
             none.check_owners(Path::new("a.yaml"))
                 .unwrap_err()
@@ -838,10 +832,7 @@ mod tests {
         );
 
         let one = parse(&with("{clusterRef: {name: demo}, queues: 4}"), None).unwrap();
-        assert_ne!(
-            one.topics_groups_and_users,
-            ManifestTopicsGroupsAndUsers::default()
-        );
+        assert_ne!(one.metadata_objects, ManifestMetadata::default());
         assert_eq!(
             problem(&with("{clusterRef: {name: demo}, queues: 0}")),
             "RocketTopic orders: spec.queues: must be at least 1, found 0"
@@ -875,7 +866,7 @@ mod tests {
         let example = page.split("```").nth(1).unwrap().trim_start_matches("yaml");
         let manifest = parse(example, None).unwrap();
         assert_eq!(manifest.object_problems, [""; 0]);
-        let users = manifest.topics_groups_and_users.users();
+        let users = manifest.metadata_objects.users();
         assert_eq!(users["billing_billing-app-rocketmq-user"], "billing-app");
 
         for (from, to, sentence) in [
@@ -905,7 +896,7 @@ mod tests {
         let secured = "{mode: single-master, security: {authentication: {}}}";
         let manifest = parse(&with("billing", secured), None).unwrap();
         assert_eq!(
-            manifest.topics_groups_and_users.users()["billing-rocketmq-user"],
+            manifest.metadata_objects.users()["billing-rocketmq-user"],
             "billing"
         );
         assert!(manifest.requires_sign_in());
@@ -933,7 +924,7 @@ mod tests {
     }
 
     #[test]
-    fn the_servers_own_checks_come_first_too() {
+    fn server_config_is_validated_before_the_start() {
         let wrong = problem(&cluster(
             "{mode: single-master, broker: {config: {messageDelayLevel: soon}}}",
         ));
@@ -1025,7 +1016,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_without_a_value_is_as_good_as_not_there() {
+    fn a_null_field_is_treated_as_absent() {
         let schema = schema("RocketCluster").unwrap();
         for (mode, with_fields) in [
             ("single-master", &[][..]),

@@ -7,15 +7,15 @@ use protocol::body::DataVersion;
 use protocol::{RemotingCommand, json as wire, request_code};
 use serde_json::json;
 
-use super::java::{self, MqadminTable, MqadminTableLayout};
-use super::{BROKER, MqadminCommand, MqadminCommandContext, MqadminOptionSpec, required, value};
+use super::java::{self, ResultTable, TableLayout};
+use super::{BROKER, CommandContext, CommandSpec, OptionSpec, required, value};
 
 /// The `-c` option. It includes slaves, because each broker has its own ACL files.
-const CLUSTER: MqadminOptionSpec = value('c', "clusterName", "Every broker of this cluster");
-const ACCOUNT: MqadminOptionSpec = required('a', "accessKey", "Name of the account");
+const CLUSTER: OptionSpec = value('c', "clusterName", "Every broker of this cluster");
+const ACCOUNT: OptionSpec = required('a', "accessKey", "Name of the account");
 
-pub(super) const COMMANDS: &[MqadminCommand] = &[
-    MqadminCommand::action(
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    CommandSpec::action(
         "updateAclConfig",
         "Creates an account, or changes it",
         &[
@@ -45,14 +45,14 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         |call| Box::pin(update(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    MqadminCommand::action(
+    CommandSpec::action(
         "deleteAclConfig",
         "Deletes an account",
         &[BROKER, CLUSTER, ACCOUNT],
         |call| Box::pin(delete(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    MqadminCommand::action(
+    CommandSpec::action(
         "updateGlobalWhiteAddr",
         "Sets the addresses that need no account",
         &[
@@ -68,7 +68,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         |call| Box::pin(update_white_list(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    MqadminCommand::query(
+    CommandSpec::query(
         "clusterAclConfigVersion",
         "The versions of the files with accounts",
         &[BROKER, CLUSTER],
@@ -77,7 +77,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
     .one_of(&["brokerAddr", "clusterName"]),
 ];
 
-const VERSIONS: MqadminTableLayout = MqadminTableLayout {
+const VERSIONS: TableLayout = TableLayout {
     heading_format: "%-16s  %-22s  %-22s  %-20s  %-22s  %-22s",
     row_format: "%-16s  %-22s  %-22s  %-20s  %-22s  %-22s",
     columns: &[
@@ -91,7 +91,7 @@ const VERSIONS: MqadminTableLayout = MqadminTableLayout {
 };
 
 /// The address given with `--brokerAddr`, or else those of all brokers of `--clusterName`.
-pub(super) async fn brokers(call: &MqadminCommandContext) -> Result<Vec<String>> {
+pub(super) async fn brokers(call: &CommandContext) -> Result<Vec<String>> {
     if let Some(address) = call.get("brokerAddr") {
         return Ok(vec![address.to_owned()]);
     }
@@ -112,7 +112,7 @@ pub(super) async fn brokers(call: &MqadminCommandContext) -> Result<Vec<String>>
 
 /// Sends a request to each selected broker, and prints a line with `action` for each success.
 async fn for_each_broker(
-    call: &MqadminCommandContext,
+    call: &CommandContext,
     request: RemotingCommand,
     action: &str,
 ) -> Result<()> {
@@ -123,7 +123,7 @@ async fn for_each_broker(
     Ok(())
 }
 
-async fn update(call: MqadminCommandContext) -> Result<()> {
+async fn update(call: CommandContext) -> Result<()> {
     let list = |name: &str| {
         call.get(name)
             .map(|text| text.split(',').map(str::trim))
@@ -145,7 +145,7 @@ async fn update(call: MqadminCommandContext) -> Result<()> {
     for_each_broker(&call, request, "create or update plain access config").await
 }
 
-async fn delete(call: MqadminCommandContext) -> Result<()> {
+async fn delete(call: CommandContext) -> Result<()> {
     let key = call.require("accessKey");
     let request =
         RemotingCommand::request(request_code::DELETE_ACL_CONFIG).with_ext("accessKey", key);
@@ -154,7 +154,7 @@ async fn delete(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn update_white_list(call: MqadminCommandContext) -> Result<()> {
+async fn update_white_list(call: CommandContext) -> Result<()> {
     let mut request = RemotingCommand::request(request_code::UPDATE_GLOBAL_WHITE_ADDRS_CONFIG)
         .with_ext(
             "globalWhiteAddrs",
@@ -166,8 +166,8 @@ async fn update_white_list(call: MqadminCommandContext) -> Result<()> {
     for_each_broker(&call, request, "update global white remote addresses").await
 }
 
-async fn show_versions(call: MqadminCommandContext) -> Result<()> {
-    let mut listing = MqadminTable::new(&VERSIONS);
+async fn show_versions(call: CommandContext) -> Result<()> {
+    let mut listing = ResultTable::new(&VERSIONS);
     for address in brokers(&call).await? {
         let request = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_ACL_INFO);
         let response = call.admin.call(&address, request).await?;

@@ -10,20 +10,18 @@ use protocol::constants::MASTER_ID;
 use protocol::{RemotingCommand, request_code};
 use serde_json::{Value, json};
 
-use super::java::{self, MqadminTable, MqadminTableLayout};
+use super::java::{self, ResultTable, TableLayout};
 use super::topic::{groups_of, is_retry_or_dlq};
-use super::{
-    BROKER, CLUSTER, MqadminCommand, MqadminCommandContext, flag, repeat, required, value,
-};
+use super::{BROKER, CLUSTER, CommandContext, CommandSpec, flag, repeat, required, value};
 
-const ANY_CLUSTER: super::MqadminOptionSpec = value(
+const ANY_CLUSTER: super::OptionSpec = value(
     'c',
     "cluster",
     "Every master of this cluster (default: of all)",
 );
 
-pub(super) const COMMANDS: &[MqadminCommand] = &[
-    MqadminCommand::query(
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    CommandSpec::query(
         "brokerStatus",
         "What a broker counts and measures",
         &[
@@ -33,7 +31,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         |call| Box::pin(show_status(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    MqadminCommand::query(
+    CommandSpec::query(
         "getBrokerConfig",
         "The configuration that a broker runs with",
         &[
@@ -43,7 +41,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         |call| Box::pin(show_config(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    MqadminCommand::action(
+    CommandSpec::action(
         "updateBrokerConfig",
         "Changes a key of a broker while it runs",
         &[
@@ -56,25 +54,25 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         |call| Box::pin(update(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    MqadminCommand::action(
+    CommandSpec::action(
         "cleanExpiredCQ",
         "Deletes queue files whose messages are gone",
         &[BROKER, ANY_CLUSTER],
-        |call| Box::pin(clean(call, MqadminCleanupTarget::ConsumeQueues)),
+        |call| Box::pin(clean(call, CleanupTarget::ConsumeQueues)),
     ),
-    MqadminCommand::action(
+    CommandSpec::action(
         "cleanUnusedTopic",
         "Deletes queue files of topics that are gone",
         &[BROKER, ANY_CLUSTER],
-        |call| Box::pin(clean(call, MqadminCleanupTarget::Topics)),
+        |call| Box::pin(clean(call, CleanupTarget::Topics)),
     ),
-    MqadminCommand::action(
+    CommandSpec::action(
         "deleteExpiredCommitLog",
         "Deletes log files that are older than they have to be, now",
         &[BROKER, ANY_CLUSTER],
-        |call| Box::pin(clean(call, MqadminCleanupTarget::CommitLog)),
+        |call| Box::pin(clean(call, CleanupTarget::CommitLog)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "brokerConsumeStats",
         "How far every consumer group of a broker has come",
         &[
@@ -89,7 +87,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(show_consume_stats(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "statsAll",
         "Messages in and out of every topic",
         &[
@@ -98,7 +96,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(show_topic_stats(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "haStatus",
         "How far the slaves of a master are",
         &[
@@ -109,14 +107,14 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         |call| Box::pin(show_replication(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    MqadminCommand::query(
+    CommandSpec::query(
         "getColdDataFlowCtrInfo",
         "How much each group reads from the old part of the log, and how much it may",
         &[BROKER, CLUSTER],
         |call| Box::pin(show_cold_reads(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    MqadminCommand::action(
+    CommandSpec::action(
         "updateColdDataFlowCtrGroupConfig",
         "Sets how much a group may read from the old part of the log",
         &[
@@ -128,14 +126,14 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         |call| Box::pin(set_cold_reads(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    MqadminCommand::action(
+    CommandSpec::action(
         "removeColdDataFlowCtrGroupConfig",
         "Gives a group the common limit again",
         &[BROKER, CLUSTER, required('g', "consumerGroup", "Group")],
         |call| Box::pin(remove_cold_reads(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    MqadminCommand::action(
+    CommandSpec::action(
         "setCommitLogReadAheadMode",
         "Whether the system reads ahead in log files",
         &[
@@ -151,7 +149,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
 /// The replica groups of a cluster: for each, the address of its master (if it has one) and the
 /// addresses of its slaves.
 async fn replica_groups(
-    call: &MqadminCommandContext,
+    call: &CommandContext,
     cluster: &str,
 ) -> Result<Vec<(Option<String>, Vec<String>)>> {
     // Called only to fail if the cluster does not exist.
@@ -170,7 +168,7 @@ async fn replica_groups(
         .collect())
 }
 
-async fn show_status(call: MqadminCommandContext) -> Result<()> {
+async fn show_status(call: CommandContext) -> Result<()> {
     let mut stats_by_broker = BTreeMap::new();
     if let Some(address) = call.get("brokerAddr") {
         stats_by_broker.insert(
@@ -200,7 +198,7 @@ async fn show_status(call: MqadminCommandContext) -> Result<()> {
 
 /// The brokers that `--brokerAddr` or `--clusterName` selects, as (title, address). The title is
 /// the heading that Apache's tool prints for the broker.
-async fn titled_brokers(call: &MqadminCommandContext) -> Result<Vec<(String, String)>> {
+async fn titled_brokers(call: &CommandContext) -> Result<Vec<(String, String)>> {
     if let Some(address) = call.get("brokerAddr") {
         return Ok(vec![(address.to_owned(), address.to_owned())]);
     }
@@ -219,7 +217,7 @@ async fn titled_brokers(call: &MqadminCommandContext) -> Result<Vec<(String, Str
     Ok(brokers)
 }
 
-async fn show_config(call: MqadminCommandContext) -> Result<()> {
+async fn show_config(call: CommandContext) -> Result<()> {
     let mut configs = Vec::new();
     for (title, address) in titled_brokers(&call).await? {
         let values = call.admin.broker_config(&address).await?.values;
@@ -241,7 +239,7 @@ async fn show_config(call: MqadminCommandContext) -> Result<()> {
     })
 }
 
-async fn update(call: MqadminCommandContext) -> Result<()> {
+async fn update(call: CommandContext) -> Result<()> {
     let changes = BTreeMap::from([(
         call.require("key").to_owned(),
         call.require("value").to_owned(),
@@ -273,7 +271,7 @@ async fn update(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn show_cold_reads(call: MqadminCommandContext) -> Result<()> {
+async fn show_cold_reads(call: CommandContext) -> Result<()> {
     let mut reports = Vec::new();
     for (title, address) in titled_brokers(&call).await? {
         let request = RemotingCommand::request(request_code::GET_COLD_DATA_FLOW_CTR_INFO);
@@ -313,7 +311,7 @@ fn format_cold_read_times(report: &mut Value) {
     }
 }
 
-async fn set_cold_reads(call: MqadminCommandContext) -> Result<()> {
+async fn set_cold_reads(call: CommandContext) -> Result<()> {
     let threshold: i64 = call.number("threshold")?.unwrap_or(0);
     let group = call.require("consumerGroup");
     for address in call.masters("brokerAddr", "clusterName").await? {
@@ -325,7 +323,7 @@ async fn set_cold_reads(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn remove_cold_reads(call: MqadminCommandContext) -> Result<()> {
+async fn remove_cold_reads(call: CommandContext) -> Result<()> {
     let group = call.require("consumerGroup");
     for address in call.masters("brokerAddr", "clusterName").await? {
         let request = RemotingCommand::request(request_code::REMOVE_COLD_DATA_FLOW_CTR_CONFIG)
@@ -336,7 +334,7 @@ async fn remove_cold_reads(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn set_read_ahead(call: MqadminCommandContext) -> Result<()> {
+async fn set_read_ahead(call: CommandContext) -> Result<()> {
     let mode = call.require("commitLogReadAheadMode");
     if !matches!(mode, "0" | "1") {
         bail!("--commitLogReadAheadMode {mode}: expected 0 (read ahead) or 1 (do not)");
@@ -356,13 +354,13 @@ async fn set_read_ahead(call: MqadminCommandContext) -> Result<()> {
 }
 
 #[derive(Clone, Copy)]
-enum MqadminCleanupTarget {
+enum CleanupTarget {
     ConsumeQueues,
     Topics,
     CommitLog,
 }
 
-async fn clean(call: MqadminCommandContext, target: MqadminCleanupTarget) -> Result<()> {
+async fn clean(call: CommandContext, target: CleanupTarget) -> Result<()> {
     let addresses = match call.get("brokerAddr") {
         Some(address) => vec![address.to_owned()],
         None => call
@@ -375,13 +373,11 @@ async fn clean(call: MqadminCommandContext, target: MqadminCleanupTarget) -> Res
 
     for address in addresses {
         match target {
-            MqadminCleanupTarget::ConsumeQueues => {
+            CleanupTarget::ConsumeQueues => {
                 call.admin.clean_expired_consume_queue(&address).await?
             }
-            MqadminCleanupTarget::Topics => call.admin.clean_unused_topic(&address).await?,
-            MqadminCleanupTarget::CommitLog => {
-                call.admin.delete_expired_commit_log(&address).await?
-            }
+            CleanupTarget::Topics => call.admin.clean_unused_topic(&address).await?,
+            CleanupTarget::CommitLog => call.admin.delete_expired_commit_log(&address).await?,
         }
     }
 
@@ -389,7 +385,7 @@ async fn clean(call: MqadminCommandContext, target: MqadminCleanupTarget) -> Res
     Ok(())
 }
 
-const PROGRESS: MqadminTableLayout = MqadminTableLayout {
+const PROGRESS: TableLayout = TableLayout {
     heading_format: "%-64s  %-64s  %-32s  %-4s  %-20s  %-20s  %-20s  %s",
     row_format: "%-64.64s  %-64s  %-32.32s  %-4d  %-20d  %-20d  %-20d  %s",
     columns: &[
@@ -404,7 +400,7 @@ const PROGRESS: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-async fn show_consume_stats(call: MqadminCommandContext) -> Result<()> {
+async fn show_consume_stats(call: CommandContext) -> Result<()> {
     let min_lag: i64 = call.number("level")?.unwrap_or(0);
     let timeout = Duration::from_millis(call.number("timeoutMillis")?.unwrap_or(50_000));
     let admin = call.admin.clone().with_timeout(timeout);
@@ -413,7 +409,7 @@ async fn show_consume_stats(call: MqadminCommandContext) -> Result<()> {
         .broker_consume_stats(call.require("brokerAddr"), only_ordered)
         .await?;
 
-    let mut listing = MqadminTable::new(&PROGRESS);
+    let mut listing = ResultTable::new(&PROGRESS);
     for (group, stats) in report.consume_stats_list.iter().flatten() {
         for (queue, offsets) in stats.iter().flat_map(|stats| stats.offset_table.iter()) {
             let diff = offsets.broker_offset
@@ -442,7 +438,7 @@ async fn show_consume_stats(call: MqadminCommandContext) -> Result<()> {
     })
 }
 
-const RATES: MqadminTableLayout = MqadminTableLayout {
+const RATES: TableLayout = TableLayout {
     heading_format: "%-64s  %-64s %12s %11s %11s %14s %14s",
     row_format: "%-64.64s  %-64.64s %12s %11.2f %11.2f %14s %14s",
     columns: &[
@@ -460,7 +456,7 @@ const RATES: MqadminTableLayout = MqadminTableLayout {
 /// number of messages in the last day. A master that fails is reported on standard error and
 /// skipped.
 async fn sum_traffic(
-    call: &MqadminCommandContext,
+    call: &CommandContext,
     masters: &[String],
     name: &str,
     key: &str,
@@ -485,7 +481,7 @@ async fn sum_traffic(
     (tps, day_count)
 }
 
-async fn show_topic_stats(call: MqadminCommandContext) -> Result<()> {
+async fn show_topic_stats(call: CommandContext) -> Result<()> {
     let selected_topic = call.get("topic");
     let topics = call.admin.topic_list().await?.topic_list;
     if let Some(name) = selected_topic
@@ -494,7 +490,7 @@ async fn show_topic_stats(call: MqadminCommandContext) -> Result<()> {
         bail!("no broker has the topic {name}");
     }
 
-    let mut listing = MqadminTable::new(&RATES);
+    let mut listing = ResultTable::new(&RATES);
     for topic in &topics {
         let is_selected = selected_topic.is_none_or(|name| name == topic.as_str());
         if is_selected && !is_retry_or_dlq(topic) {
@@ -507,9 +503,9 @@ async fn show_topic_stats(call: MqadminCommandContext) -> Result<()> {
 /// Adds the `statsAll` rows of a topic: one for each consumer group, or a single row if the topic
 /// has no consumers.
 async fn add_topic_rows(
-    call: &MqadminCommandContext,
+    call: &CommandContext,
     topic: &str,
-    listing: &mut MqadminTable,
+    listing: &mut ResultTable,
 ) -> Result<()> {
     let only_active = call.has("activeTopic");
     let Some(route) = call.admin.topic_route(topic).await? else {
@@ -558,7 +554,7 @@ async fn add_topic_rows(
     Ok(())
 }
 
-const SLAVES: MqadminTableLayout = MqadminTableLayout {
+const SLAVES: TableLayout = TableLayout {
     heading_format: "%-32s  %-16s %16s %16s %16s %16s",
     row_format: "%-32s  %-16d %16d %16.2f %16s %16d",
     columns: &[
@@ -580,7 +576,7 @@ fn show_master(address: &str, info: &HARuntimeInfo) {
     say!("#SlaveNum\t{}", info.ha_connection_info.len());
     say!("#InSyncSlaveNum\t{}", info.in_sync_slave_nums);
 
-    let mut listing = MqadminTable::new(&SLAVES);
+    let mut listing = ResultTable::new(&SLAVES);
     for slave in &info.ha_connection_info {
         listing.row([
             json!(slave.addr),
@@ -610,7 +606,7 @@ fn show_slave(info: &HARuntimeInfo) {
     say!("#MasterFlushOffset\t{}", slave.master_flush_offset);
 }
 
-async fn show_replication(call: MqadminCommandContext) -> Result<()> {
+async fn show_replication(call: CommandContext) -> Result<()> {
     repeat(call.number("interval")?, async || {
         let mut info_by_broker = BTreeMap::new();
         for address in call.masters("brokerAddr", "clusterName").await? {
@@ -636,7 +632,7 @@ async fn show_replication(call: MqadminCommandContext) -> Result<()> {
 }
 
 /// The address of a master that has the topic.
-pub(super) async fn master_of(call: &MqadminCommandContext, topic: &str) -> Result<String> {
+pub(super) async fn master_of(call: &CommandContext, topic: &str) -> Result<String> {
     let route = call.admin.require_route(topic).await?;
     let masters = route
         .broker_datas

@@ -9,12 +9,12 @@ use futures::future::join_all;
 use protocol::body::ClusterInfo;
 use serde_json::{Value, json};
 
-use super::java::{self, MqadminTable, MqadminTableLayout};
-use super::produce::{MqadminProducer, filled};
-use super::{MqadminCommand, MqadminCommandContext, flag, repeat, value};
+use super::java::{self, ResultTable, TableLayout};
+use super::produce::{RoundRobinProducer, filled};
+use super::{CommandContext, CommandSpec, flag, repeat, value};
 
-pub(super) const COMMANDS: &[MqadminCommand] = &[
-    MqadminCommand::query(
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    CommandSpec::query(
         "clusterList",
         "Every cluster, broker and address, with its load",
         &[
@@ -24,7 +24,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(list(call)),
     ),
-    MqadminCommand::action(
+    CommandSpec::action(
         "clusterRT",
         "Sends messages to every broker, again and again, and shows how long that takes",
         &[
@@ -43,7 +43,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
     ),
 ];
 
-const LOAD: MqadminTableLayout = MqadminTableLayout {
+const LOAD: TableLayout = TableLayout {
     heading_format: "%-22s  %-22s  %-4s  %-22s %-16s  %16s  %30s  %-22s  %-11s  %-12s  %-8s  %-10s",
     row_format: "%-22s  %-22s  %-4s  %-22s %-16s  %16s  %30s  %-22s  %11s  %-12s  %-8s  %10s",
     columns: &[
@@ -62,7 +62,7 @@ const LOAD: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-const TOTALS: MqadminTableLayout = MqadminTableLayout {
+const TOTALS: TableLayout = TableLayout {
     heading_format: "%-16s  %-32s %14s %14s %14s %14s",
     row_format: "%-16s  %-32s %14d %14d %14d %14d",
     columns: &[
@@ -163,7 +163,7 @@ fn list_members(info: &ClusterInfo, selected_cluster: Option<&str>) -> Result<Ve
     Ok(members)
 }
 
-async fn list(call: MqadminCommandContext) -> Result<()> {
+async fn list(call: CommandContext) -> Result<()> {
     repeat(call.number("interval")?, async || {
         let cluster_info = call.admin.cluster_info().await?;
         let members = list_members(&cluster_info, call.get("clusterName"))?;
@@ -174,7 +174,7 @@ async fn list(call: MqadminCommandContext) -> Result<()> {
         let have_all_failed = !responses.is_empty() && responses.iter().all(Result::is_err);
 
         let shows_totals = call.has("moreStats");
-        let mut listing = MqadminTable::new(if shows_totals { &TOTALS } else { &LOAD });
+        let mut listing = ResultTable::new(if shows_totals { &TOTALS } else { &LOAD });
         let now_ms = java::parse_time("now")?;
         for (member, response) in members.iter().zip(responses) {
             // A broker that does not respond still gets a row.
@@ -230,7 +230,7 @@ fn load_row(member: &ClusterMember, info: BrokerRuntimeInfo, now_ms: i64) -> [Va
     ]
 }
 
-async fn measure_round_trips(call: MqadminCommandContext) -> Result<()> {
+async fn measure_round_trips(call: CommandContext) -> Result<()> {
     const HEADING_FORMAT: &str = "%-24s  %-24s  %-4s  %-8s  %-8s";
     const ROW_FORMAT: &str = "%-24s  %-24s  %-8.2f  %-16s  %-16s";
     let amount = call.number("amount")?.unwrap_or(100_u32);
@@ -253,7 +253,7 @@ async fn measure_round_trips(call: MqadminCommandContext) -> Result<()> {
     }
 
     let interval_seconds = call.number("interval")?.unwrap_or(10);
-    let mut producer = MqadminProducer::new(call.admin.clone(), "rocketctl_clusterRT");
+    let mut producer = RoundRobinProducer::new(call.admin.clone(), "rocketctl_clusterRT");
     repeat(Some(interval_seconds), async || {
         let info = call.admin.cluster_info().await?;
         let mut members = list_members(&info, call.get("cluster"))?;
@@ -289,7 +289,7 @@ async fn measure_round_trips(call: MqadminCommandContext) -> Result<()> {
 /// Sends `amount` messages of `size` bytes to a topic. Returns the mean round-trip time in
 /// milliseconds and the number of failures.
 async fn time_sends(
-    producer: &mut MqadminProducer,
+    producer: &mut RoundRobinProducer,
     topic: &str,
     amount: u32,
     size: usize,

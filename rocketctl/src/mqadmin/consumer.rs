@@ -12,18 +12,18 @@ use protocol::body::{
 use protocol::{LanguageCode, version_name};
 use serde_json::{Value, json};
 
-use super::java::{self, MqadminTable, MqadminTableLayout};
+use super::java::{self, ResultTable, TableLayout};
 use super::topic::read_list;
 use super::{
-    BROKER, CLUSTER, MqadminCommand, MqadminCommandContext, MqadminOptionKind, ROUTE_OF, flag, opt,
-    repeat, required, value,
+    BROKER, CLUSTER, CommandContext, CommandSpec, OptionKind, ROUTE_OF, flag, opt, repeat,
+    required, value,
 };
 
-const GROUP: super::MqadminOptionSpec = required('g', "consumerGroup", "Consumer group");
-const GROUP_NAME: super::MqadminOptionSpec = required('g', "groupName", "Consumer group");
+const GROUP: super::OptionSpec = required('g', "consumerGroup", "Consumer group");
+const GROUP_NAME: super::OptionSpec = required('g', "groupName", "Consumer group");
 
-pub(super) const COMMANDS: &[MqadminCommand] = &[
-    MqadminCommand::action(
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    CommandSpec::action(
         "updateSubGroup",
         "Creates a consumer group, or changes it",
         &[
@@ -59,14 +59,14 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             opt(
                 None,
                 "attributes",
-                MqadminOptionKind::Value,
+                OptionKind::Value,
                 "Changes of attributes, +a=b,-c",
             ),
         ],
         |call| Box::pin(update(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    MqadminCommand::action(
+    CommandSpec::action(
         "updateSubGroupList",
         "Creates or changes the consumer groups of a file",
         &[
@@ -81,7 +81,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         |call| Box::pin(update_list(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    MqadminCommand::action(
+    CommandSpec::action(
         "setConsumeMode",
         "Whether a group pulls or pops a topic, for 5.x clients that let the broker assign queues",
         &[
@@ -99,7 +99,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         |call| Box::pin(set_mode(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    MqadminCommand::action(
+    CommandSpec::action(
         "deleteSubGroup",
         "Deletes a consumer group",
         &[
@@ -111,13 +111,13 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         |call| Box::pin(delete(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    MqadminCommand::query(
+    CommandSpec::query(
         "getConsumerConfig",
         "The settings of a consumer group on each broker",
         &[GROUP_NAME],
         |call| Box::pin(show_config(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "consumerProgress",
         "How far a consumer group has come, queue by queue; without -g, all groups",
         &[
@@ -132,7 +132,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(show_progress(call)),
     ),
-    MqadminCommand::action(
+    CommandSpec::action(
         "consumerStatus",
         "What the members of a consumer group tell of themselves, each in a file",
         &[
@@ -143,13 +143,13 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(show_status(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "consumerConnection",
         "The members of a consumer group and what they subscribe to",
         &[GROUP, BROKER],
         |call| Box::pin(show_consumers(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "producerConnection",
         "The members of a producer group",
         &[
@@ -158,13 +158,13 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(show_producers(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "producer",
         "Every producer of a broker",
         &[required('b', "broker", "Broker address, host:port")],
         |call| Box::pin(show_all_producers(call)),
     ),
-    MqadminCommand::action(
+    CommandSpec::action(
         "startMonitoring",
         "Names the groups that are behind, again and again",
         &[],
@@ -229,7 +229,7 @@ fn retry_policy(policy: &Value) -> String {
     )
 }
 
-async fn update(call: MqadminCommandContext) -> Result<()> {
+async fn update(call: CommandContext) -> Result<()> {
     let defaults = SubscriptionGroupConfig::new(call.require("groupName"));
     let mut group = SubscriptionGroupConfig {
         consume_broadcast_enable: call.parse_bool("consumeBroadcastEnable").unwrap_or(false),
@@ -280,7 +280,7 @@ async fn update(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn set_mode(call: MqadminCommandContext) -> Result<()> {
+async fn set_mode(call: CommandContext) -> Result<()> {
     let request = SetMessageRequestModeRequestBody {
         topic: call.require("topicName").to_owned(),
         consumer_group: call.require("groupName").to_owned(),
@@ -303,7 +303,7 @@ async fn set_mode(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn update_list(call: MqadminCommandContext) -> Result<()> {
+async fn update_list(call: CommandContext) -> Result<()> {
     let groups = SubscriptionGroupList {
         group_config_list: read_list(call.require("filename"))?,
     };
@@ -316,7 +316,7 @@ async fn update_list(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn delete(call: MqadminCommandContext) -> Result<()> {
+async fn delete(call: CommandContext) -> Result<()> {
     let group = call.require("groupName");
     let removes_offsets = call.parse_bool("removeOffset").unwrap_or(false);
     // `--brokerAddr` takes precedence over `--clusterName`.
@@ -350,7 +350,7 @@ async fn delete(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn show_config(call: MqadminCommandContext) -> Result<()> {
+async fn show_config(call: CommandContext) -> Result<()> {
     let group = call.require("groupName");
     let info = call.admin.cluster_info().await?;
     let mut configs = BTreeMap::new();
@@ -384,7 +384,7 @@ async fn show_config(call: MqadminCommandContext) -> Result<()> {
     })
 }
 
-const QUEUES: MqadminTableLayout = MqadminTableLayout {
+const QUEUES: TableLayout = TableLayout {
     heading_format: "%-64s  %-32s  %-4s  %-20s  %-20s  %-20s %-20s%s",
     row_format: "%-64.64s  %-32.32s  %-4d  %-20d  %-20d  %-20d %-20d %s",
     columns: &[
@@ -399,7 +399,7 @@ const QUEUES: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-const QUEUES_WITH_CLIENTS: MqadminTableLayout = MqadminTableLayout {
+const QUEUES_WITH_CLIENTS: TableLayout = TableLayout {
     heading_format: "%-64s  %-32s  %-4s  %-20s  %-20s  %-20s %-20s %-20s%s",
     row_format: "%-64.64s  %-32.32s  %-4d  %-20d  %-20d  %-20s %-20d %-20d %s",
     columns: &[
@@ -415,7 +415,7 @@ const QUEUES_WITH_CLIENTS: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-const GROUPS: MqadminTableLayout = MqadminTableLayout {
+const GROUPS: TableLayout = TableLayout {
     heading_format: "%-64s  %-6s  %-24s %-5s  %-14s  %-7s  %s",
     row_format: "%-64.64s  %-6d  %-24s %-5s  %-14s  %-7d  %d",
     columns: &[
@@ -432,7 +432,7 @@ const GROUPS: MqadminTableLayout = MqadminTableLayout {
 /// The offsets of a group. Fails if no broker knows the group, or if the group has no offsets and
 /// is offline or broadcasts.
 pub(super) async fn consume_stats(
-    call: &MqadminCommandContext,
+    call: &CommandContext,
     group: &str,
     topic: Option<&str>,
 ) -> Result<ConsumeStats> {
@@ -452,7 +452,7 @@ pub(super) async fn consume_stats(
     Ok(stats)
 }
 
-async fn show_progress(call: MqadminCommandContext) -> Result<()> {
+async fn show_progress(call: CommandContext) -> Result<()> {
     let Some(group) = call.get("groupName") else {
         return show_all_groups(call).await;
     };
@@ -464,7 +464,7 @@ async fn show_progress(call: MqadminCommandContext) -> Result<()> {
         (&QUEUES, BTreeMap::new())
     };
 
-    let mut listing = MqadminTable::new(layout);
+    let mut listing = ResultTable::new(layout);
     let mut total_lag = 0;
     let mut total_inflight = 0;
     for (queue, offsets) in stats.offset_table.iter() {
@@ -513,7 +513,7 @@ async fn show_progress(call: MqadminCommandContext) -> Result<()> {
 
 /// The address of the consumer of each queue.
 async fn queue_owners(
-    call: &MqadminCommandContext,
+    call: &CommandContext,
     group: &str,
 ) -> Result<BTreeMap<MessageQueue, String>> {
     let mut owners = BTreeMap::new();
@@ -536,8 +536,8 @@ async fn queue_owners(
 }
 
 /// `consumerProgress` without `-g`: one row for each group that has a retry topic.
-async fn show_all_groups(call: MqadminCommandContext) -> Result<()> {
-    let mut listing = MqadminTable::new(&GROUPS);
+async fn show_all_groups(call: CommandContext) -> Result<()> {
+    let mut listing = ResultTable::new(&GROUPS);
     for topic in call.admin.topic_list().await?.topic_list {
         let Some(group) = topic.strip_prefix("%RETRY%") else {
             continue;
@@ -591,10 +591,7 @@ fn describe_consumers(connection: &ConsumerConnection) -> (String, &'static str,
 }
 
 /// Like [`connection_if_online`], but fails if the group has no connected consumer.
-pub(super) async fn connection(
-    call: &MqadminCommandContext,
-    group: &str,
-) -> Result<ConsumerConnection> {
+pub(super) async fn connection(call: &CommandContext, group: &str) -> Result<ConsumerConnection> {
     connection_if_online(call, group)
         .await?
         .with_context(|| format!("the consumer group {group} is offline, or no broker knows it"))
@@ -603,7 +600,7 @@ pub(super) async fn connection(
 /// The connected consumers of a group; `None` if it is offline or no broker knows it. One broker is
 /// enough, because every consumer is connected to all brokers that have the group's retry topic.
 pub(super) async fn connection_if_online(
-    call: &MqadminCommandContext,
+    call: &CommandContext,
     group: &str,
 ) -> Result<Option<ConsumerConnection>> {
     let brokers = match call.matches.try_get_one::<String>("brokerAddr") {
@@ -635,7 +632,7 @@ pub(super) async fn connection_if_online(
 /// The report of a consumer about itself. Any broker that the consumer is connected to can forward
 /// the request.
 pub(super) async fn running_info(
-    call: &MqadminCommandContext,
+    call: &CommandContext,
     group: &str,
     client: &str,
     jstack: bool,
@@ -827,7 +824,7 @@ fn blocked_queues(client: &str, info: &ConsumerRunningInfo, now_ms: i64) -> Vec<
     lines
 }
 
-async fn show_status(call: MqadminCommandContext) -> Result<()> {
+async fn show_status(call: CommandContext) -> Result<()> {
     const COLUMNS: &str = "%-10s %-40s %-20s %s";
     let group = call.require("consumerGroup");
     let jstack = call.has("jstack");
@@ -910,7 +907,7 @@ fn print_group_analysis(infos: &BTreeMap<String, ConsumerRunningInfo>, now_ms: i
     }
 }
 
-const CONSUMERS: MqadminTableLayout = MqadminTableLayout {
+const CONSUMERS: TableLayout = TableLayout {
     heading_format: "%-36s %-22s %-10s %s",
     row_format: "%-36s %-22s %-10s %s",
     columns: &[
@@ -934,9 +931,9 @@ fn language(language: LanguageCode) -> Value {
     json!(language)
 }
 
-async fn show_consumers(call: MqadminCommandContext) -> Result<()> {
+async fn show_consumers(call: CommandContext) -> Result<()> {
     let members = connection(&call, call.require("consumerGroup")).await?;
-    let mut listing = MqadminTable::new(&CONSUMERS);
+    let mut listing = ResultTable::new(&CONSUMERS);
     for member in &members.connection_set {
         listing.row(client_cells(member));
     }
@@ -954,7 +951,7 @@ async fn show_consumers(call: MqadminCommandContext) -> Result<()> {
     })
 }
 
-const PRODUCERS: MqadminTableLayout = MqadminTableLayout {
+const PRODUCERS: TableLayout = TableLayout {
     heading_format: "",
     row_format: "%04d  %-32s %-22s %-8s %s",
     columns: &[
@@ -966,12 +963,12 @@ const PRODUCERS: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-async fn show_producers(call: MqadminCommandContext) -> Result<()> {
+async fn show_producers(call: CommandContext) -> Result<()> {
     let group = call.require("producerGroup");
     let topic = call.require("topic");
     let route = call.admin.require_route(topic).await?;
 
-    let mut listing = MqadminTable::new(&PRODUCERS);
+    let mut listing = ResultTable::new(&PRODUCERS);
     // Try one broker after the other, because a new producer may not be connected to all of them
     // yet.
     for address in route
@@ -995,7 +992,7 @@ async fn show_producers(call: MqadminCommandContext) -> Result<()> {
     bail!("no producer of the group {group} is connected to a broker of {topic}")
 }
 
-async fn show_all_producers(call: MqadminCommandContext) -> Result<()> {
+async fn show_all_producers(call: CommandContext) -> Result<()> {
     let table = call.admin.producers(call.require("broker")).await?;
     call.output.show(&table, || {
         for (group, members) in &table.data {
@@ -1018,7 +1015,7 @@ async fn show_all_producers(call: MqadminCommandContext) -> Result<()> {
 
 /// Prints the groups that lag, once a minute. Apache's tool writes the same information to its log
 /// file.
-async fn monitor(call: MqadminCommandContext) -> Result<()> {
+async fn monitor(call: CommandContext) -> Result<()> {
     const INTERVAL: Duration = Duration::from_secs(60);
     repeat(Some(INTERVAL.as_secs()), async || {
         for topic in call.admin.topic_list().await?.topic_list {

@@ -12,33 +12,32 @@ use protocol::{RemotingCommand, request_code};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    MqadminCommand, MqadminCommandContext, MqadminOptionKind, MqadminOptionSpec, flag, opt, repeat,
-    required, value,
+    CommandContext, CommandSpec, OptionKind, OptionSpec, flag, opt, repeat, required, value,
 };
 
-pub(super) const CONTROLLER: MqadminOptionSpec = required(
+pub(super) const CONTROLLER: OptionSpec = required(
     'a',
     "controllerAddress",
     "A name server with the controller, host:port",
 );
-const GROUP: MqadminOptionSpec = opt(
+const GROUP: OptionSpec = opt(
     None,
     "brokerName",
-    MqadminOptionKind::Required,
+    OptionKind::Required,
     "Broker name, also as -bn",
 );
-const SHOWN_GROUP: MqadminOptionSpec = value('b', "brokerName", "Broker name");
-const SHOWN_CLUSTER: MqadminOptionSpec = value('c', "clusterName", "Every broker of this cluster");
-const INTERVAL: MqadminOptionSpec = value('i', "interval", "Repeat after this many seconds");
+const SHOWN_GROUP: OptionSpec = value('b', "brokerName", "Broker name");
+const SHOWN_CLUSTER: OptionSpec = value('c', "clusterName", "Every broker of this cluster");
+const INTERVAL: OptionSpec = value('i', "interval", "Repeat after this many seconds");
 
-pub(super) const COMMANDS: &[MqadminCommand] = &[
-    MqadminCommand::query(
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    CommandSpec::query(
         "getControllerMetaData",
         "The leader and the name servers of the controller",
         &[CONTROLLER],
         |call| Box::pin(show_metadata(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "getSyncStateSet",
         "The master of a group, and which members are in sync",
         &[CONTROLLER, SHOWN_GROUP, SHOWN_CLUSTER, INTERVAL],
@@ -52,7 +51,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         },
     )
     .one_of(&["brokerName", "clusterName"]),
-    MqadminCommand::query(
+    CommandSpec::query(
         "getBrokerEpoch",
         "Where each epoch begins in the logs of brokers",
         &[SHOWN_GROUP, SHOWN_CLUSTER, INTERVAL],
@@ -63,7 +62,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         },
     )
     .one_of(&["brokerName", "clusterName"]),
-    MqadminCommand::action(
+    CommandSpec::action(
         "electMaster",
         "Makes a member that is in sync the master of its group",
         &[
@@ -78,7 +77,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(elect_master(call)),
     ),
-    MqadminCommand::action(
+    CommandSpec::action(
         "cleanBrokerMetadata",
         "Makes the controller forget stopped members, or a stopped group",
         &[
@@ -101,7 +100,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
 ];
 
 /// A client for the name servers that `--controllerAddress` names.
-fn controller(call: &MqadminCommandContext) -> AdminClient {
+fn controller(call: &CommandContext) -> AdminClient {
     AdminClient::new(call.admin.client().clone(), call.require(CONTROLLER.long))
 }
 
@@ -110,7 +109,7 @@ fn or_null(value: Option<&impl ToString>) -> String {
     value.map_or_else(|| "null".to_owned(), ToString::to_string)
 }
 
-async fn show_metadata(call: MqadminCommandContext) -> Result<()> {
+async fn show_metadata(call: CommandContext) -> Result<()> {
     let address = call
         .require(CONTROLLER.long)
         .split(';')
@@ -135,7 +134,7 @@ async fn show_metadata(call: MqadminCommandContext) -> Result<()> {
 }
 
 /// The registered groups that `-b` or `-c` selects.
-async fn selected_groups(call: &MqadminCommandContext) -> Result<Vec<BrokerData>> {
+async fn selected_groups(call: &CommandContext) -> Result<Vec<BrokerData>> {
     let info = call.admin.cluster_info().await?;
     let broker_name = call.get("brokerName");
     let cluster = call.require("clusterName");
@@ -157,7 +156,7 @@ async fn selected_groups(call: &MqadminCommandContext) -> Result<Vec<BrokerData>
     Ok(groups)
 }
 
-async fn show_sync_state(call: &MqadminCommandContext) -> Result<()> {
+async fn show_sync_state(call: &CommandContext) -> Result<()> {
     let names = match call.get("brokerName") {
         Some(name) => vec![name.to_owned()],
         None => selected_groups(call)
@@ -223,7 +222,7 @@ struct EpochEntry {
     end_offset: i64,
 }
 
-async fn show_epochs(call: &MqadminCommandContext) -> Result<()> {
+async fn show_epochs(call: &CommandContext) -> Result<()> {
     let groups = selected_groups(call).await?.into_iter();
     let mut caches = BTreeMap::new();
     for address in groups.flat_map(|data| data.broker_addrs.into_values()) {
@@ -258,7 +257,7 @@ async fn show_epochs(call: &MqadminCommandContext) -> Result<()> {
     })
 }
 
-async fn elect_master(call: MqadminCommandContext) -> Result<()> {
+async fn elect_master(call: CommandContext) -> Result<()> {
     let fields = ElectMasterRequestHeader {
         cluster_name: call.require("clusterName").to_owned(),
         broker_name: call.require("brokerName").to_owned(),
@@ -274,7 +273,7 @@ async fn elect_master(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn clean(call: MqadminCommandContext) -> Result<()> {
+async fn clean(call: CommandContext) -> Result<()> {
     let fields = CleanControllerBrokerDataRequestHeader {
         cluster_name: call.require("clusterName").to_owned(),
         broker_name: call.require("brokerName").to_owned(),

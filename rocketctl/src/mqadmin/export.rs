@@ -10,17 +10,17 @@ use protocol::version_name;
 use serde_json::{Value, json};
 
 use super::topic::is_retry_or_dlq;
-use super::{MqadminCommand, MqadminCommandContext, flag, java, required, value};
+use super::{CommandContext, CommandSpec, flag, java, required, value};
 
-const EXPORT_DIR: super::MqadminOptionSpec = value(
+const EXPORT_DIR: super::OptionSpec = value(
     'f',
     "filePath",
     "Directory of the file (default: /tmp/rocketmq/export)",
 );
-const CLUSTER: super::MqadminOptionSpec = required('c', "clusterName", "Cluster");
+const CLUSTER: super::OptionSpec = required('c', "clusterName", "Cluster");
 
-pub(super) const COMMANDS: &[MqadminCommand] = &[
-    MqadminCommand::action(
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    CommandSpec::action(
         "exportMetadata",
         "Writes topics and consumer groups into a JSON file",
         &[
@@ -42,13 +42,13 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         |call| Box::pin(export_metadata(call)),
     )
     .one_of(&["clusterName", "brokerAddr"]),
-    MqadminCommand::action(
+    CommandSpec::action(
         "exportConfigs",
         "Writes what matters of the masters' configuration into a JSON file",
         &[CLUSTER, EXPORT_DIR],
         |call| Box::pin(export_configs(call)),
     ),
-    MqadminCommand::action(
+    CommandSpec::action(
         "exportMetrics",
         "Writes the load of the masters and their clients into a JSON file",
         &[CLUSTER, EXPORT_DIR],
@@ -57,7 +57,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
 ];
 
 /// Writes `value` to `<name>.json` in the export directory.
-fn write(call: &MqadminCommandContext, name: &str, value: &Value) -> Result<()> {
+fn write(call: &CommandContext, name: &str, value: &Value) -> Result<()> {
     let directory = call.get("filePath").unwrap_or("/tmp/rocketmq/export");
     let path = format!("{directory}/{name}.json");
     std::fs::create_dir_all(directory)
@@ -69,7 +69,7 @@ fn write(call: &MqadminCommandContext, name: &str, value: &Value) -> Result<()> 
 
 /// The topics that users have created on a broker, optionally with retry and dead-letter topics.
 async fn user_topics(
-    call: &MqadminCommandContext,
+    call: &CommandContext,
     address: &str,
     includes_retry_and_dlq: bool,
 ) -> Result<BTreeMap<String, TopicConfig>> {
@@ -87,7 +87,7 @@ async fn user_topics(
 
 /// The consumer groups of a broker, without the system groups.
 async fn user_groups(
-    call: &MqadminCommandContext,
+    call: &CommandContext,
     address: &str,
 ) -> Result<BTreeMap<String, SubscriptionGroupConfig>> {
     let mut configs = call
@@ -99,7 +99,7 @@ async fn user_groups(
     Ok(configs)
 }
 
-async fn export_metadata(call: MqadminCommandContext) -> Result<()> {
+async fn export_metadata(call: CommandContext) -> Result<()> {
     let includes_retry_and_dlq = call.has("specialTopic");
     let only_topics = call.has("topic");
     let only_groups = call.has("subscriptionGroup");
@@ -157,7 +157,7 @@ async fn export_metadata(call: MqadminCommandContext) -> Result<()> {
     write(&call, file_name, &document)
 }
 
-async fn export_configs(call: MqadminCommandContext) -> Result<()> {
+async fn export_configs(call: CommandContext) -> Result<()> {
     const KEYS: [&str; 16] = [
         "brokerClusterName",
         "brokerId",
@@ -204,7 +204,7 @@ async fn export_configs(call: MqadminCommandContext) -> Result<()> {
     write(&call, "configs", &value)
 }
 
-async fn export_metrics(call: MqadminCommandContext) -> Result<()> {
+async fn export_metrics(call: CommandContext) -> Result<()> {
     let mut report = BTreeMap::new();
     let mut total_rates: BTreeMap<&str, f64> = BTreeMap::new();
     let mut total_day_counts: BTreeMap<&str, i64> = BTreeMap::new();
@@ -260,7 +260,7 @@ impl BrokerTraffic {
     /// Takes the traffic of normal messages from `stats`, and asks the broker for the traffic of
     /// transactional and delayed messages.
     async fn fetch(
-        call: &MqadminCommandContext,
+        call: &CommandContext,
         address: &str,
         stats: &BrokerRuntimeInfo,
     ) -> Result<Self> {
@@ -290,11 +290,7 @@ impl BrokerTraffic {
 
 /// The messages that a broker has stored in a topic: per second, and in the last day. Both are zero
 /// if the broker has no statistics for the topic.
-async fn topic_traffic(
-    call: &MqadminCommandContext,
-    address: &str,
-    topic: &str,
-) -> Result<(f64, i64)> {
+async fn topic_traffic(call: &CommandContext, address: &str, topic: &str) -> Result<(f64, i64)> {
     let stats = call
         .admin
         .broker_stats(address, "TOPIC_PUT_NUMS", topic)
@@ -305,7 +301,7 @@ async fn topic_traffic(
 
 /// The distinct `language%version` pairs of the consumers of `groups` on a broker.
 async fn client_versions(
-    call: &MqadminCommandContext,
+    call: &CommandContext,
     address: &str,
     groups: &BTreeMap<String, SubscriptionGroupConfig>,
 ) -> Result<BTreeSet<String>> {

@@ -63,22 +63,22 @@ fn cell(value: &Value, precision: Option<usize>) -> String {
     }
 }
 
-/// The columns of a [`MqadminTable`]: formats of the heading and of a row, and for each column its
+/// The columns of a [`ResultTable`]: formats of the heading and of a row, and for each column its
 /// title and its name in JSON.
-pub(super) struct MqadminTableLayout {
+pub(super) struct TableLayout {
     pub(super) heading_format: &'static str,
     pub(super) row_format: &'static str,
     pub(super) columns: &'static [(&'static str, &'static str)],
 }
 
 /// Rows with a heading. In JSON they are an array of objects.
-pub(super) struct MqadminTable {
-    layout: &'static MqadminTableLayout,
+pub(super) struct ResultTable {
+    layout: &'static TableLayout,
     rows: Vec<Vec<Value>>,
 }
 
-impl MqadminTable {
-    pub(super) fn new(layout: &'static MqadminTableLayout) -> Self {
+impl ResultTable {
+    pub(super) fn new(layout: &'static TableLayout) -> Self {
         Self {
             layout,
             rows: Vec::new(),
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn times_in_three_forms() {
+    fn times_are_parsed_in_three_forms() {
         assert_eq!(parse_time("1700000000123").unwrap(), 1_700_000_000_123);
         let text = time(1_700_000_000_123).replace(' ', "#").replace(',', ":");
         assert_eq!(parse_time(&text).unwrap(), 1_700_000_000_123);

@@ -9,19 +9,17 @@ use protocol::body::{GetLiteGroupInfoResponseBody, LiteLagInfo};
 use protocol::header::GetLiteClientInfoRequestHeader;
 use serde_json::{Value, json};
 
-use super::{
-    BROKER, MqadminCommand, MqadminCommandContext, MqadminOptionSpec, flag, java, required, value,
-};
+use super::{BROKER, CommandContext, CommandSpec, OptionSpec, flag, java, required, value};
 use crate::output::sanitize;
 
-const PARENT: MqadminOptionSpec = required('p', "parentTopic", "Name of the parent topic");
-const GROUP: MqadminOptionSpec = required('g', "group", "Consumer group");
+const PARENT: OptionSpec = required('p', "parentTopic", "Name of the parent topic");
+const GROUP: OptionSpec = required('g', "group", "Consumer group");
 /// The number of lite topics that `getLiteGroupInfo` lists for each broker, unless `--topK` is
 /// given.
 const DEFAULT_TOP_K: i32 = 20;
 
-pub(super) const COMMANDS: &[MqadminCommand] = &[
-    MqadminCommand::query(
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    CommandSpec::query(
         "getBrokerLiteInfo",
         "Counts of lite topics and subscriptions on brokers",
         &[
@@ -32,13 +30,13 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         |call| Box::pin(show_brokers(call)),
     )
     .one_of(&["brokerAddr", "cluster"]),
-    MqadminCommand::query(
+    CommandSpec::query(
         "getParentTopicInfo",
         "The number of a topic's lite topics, their expiration, and its groups",
         &[PARENT],
         |call| Box::pin(show_parent_topic(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "getLiteTopicInfo",
         "The broker, offsets and subscribers of a lite topic",
         &[
@@ -48,7 +46,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(show_lite_topic(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "getLiteClientInfo",
         "The subscriptions of a lite consumer",
         &[
@@ -59,7 +57,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(show_client(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "getLiteGroupInfo",
         "The lag of a group of lite consumers",
         &[
@@ -70,7 +68,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(show_group(call)),
     ),
-    MqadminCommand::action(
+    CommandSpec::action(
         "triggerLiteDispatch",
         "Makes brokers look at all subscriptions of a group for messages",
         &[
@@ -86,7 +84,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
 /// Calls `ask` with the address of each broker of the parent topic. Returns the responses by broker
 /// name.
 async fn ask_each<T>(
-    call: &MqadminCommandContext,
+    call: &CommandContext,
     ask: impl AsyncFn(&str) -> admin::Result<T>,
 ) -> Result<BTreeMap<String, T>> {
     let route = call.admin.require_route(call.require(PARENT.long)).await?;
@@ -126,7 +124,7 @@ fn list(items: impl IntoIterator<Item = impl Display>) -> String {
     format!("[{}]", items.join(", "))
 }
 
-async fn show_brokers(call: MqadminCommandContext) -> Result<()> {
+async fn show_brokers(call: CommandContext) -> Result<()> {
     const ROW: &str = "%-30s %-17s %-10s %-14s %-20s %-17s %-15s %-18s %-15s";
     let mut responses = BTreeMap::new();
     for address in call.masters(BROKER.long, "cluster").await? {
@@ -163,7 +161,7 @@ async fn show_brokers(call: MqadminCommandContext) -> Result<()> {
     })
 }
 
-async fn show_parent_topic(call: MqadminCommandContext) -> Result<()> {
+async fn show_parent_topic(call: CommandContext) -> Result<()> {
     const ROW: &str = "%-50.40s %-8s %-14s %-14s %-100s ";
     let topic = call.require(PARENT.long);
     let ask = async |address: &str| call.admin.parent_topic_info(address, topic).await;
@@ -186,7 +184,7 @@ async fn show_parent_topic(call: MqadminCommandContext) -> Result<()> {
     })
 }
 
-async fn show_lite_topic(call: MqadminCommandContext) -> Result<()> {
+async fn show_lite_topic(call: CommandContext) -> Result<()> {
     const ROW: &str = "%-50.40s %-14s %-14s %-30s %-12s %-18s ";
     let topic = call.require(PARENT.long);
     let name = call.require("liteTopic");
@@ -223,7 +221,7 @@ async fn show_lite_topic(call: MqadminCommandContext) -> Result<()> {
     })
 }
 
-async fn show_client(call: MqadminCommandContext) -> Result<()> {
+async fn show_client(call: CommandContext) -> Result<()> {
     const ROW: &str = "%-30s %-20s %-30s %-30s ";
     let header = GetLiteClientInfoRequestHeader {
         parent_topic: call.require(PARENT.long).to_owned(),
@@ -265,7 +263,7 @@ async fn show_client(call: MqadminCommandContext) -> Result<()> {
     })
 }
 
-async fn show_group(call: MqadminCommandContext) -> Result<()> {
+async fn show_group(call: CommandContext) -> Result<()> {
     let topic = call.require(PARENT.long);
     let group = call.require(GROUP.long);
     let lite_topic = call
@@ -333,7 +331,7 @@ fn print_ranking(title: &str, rows: &[LiteLagInfo]) {
     }
 }
 
-async fn dispatch(call: MqadminCommandContext) -> Result<()> {
+async fn dispatch(call: CommandContext) -> Result<()> {
     let topic = call.require(PARENT.long);
     let group = call.require(GROUP.long);
     let mut brokers = route_brokers(&call.admin.require_route(topic).await?);

@@ -14,35 +14,33 @@ use protocol::trace::{TRACE_TOPIC, TraceType};
 use serde_json::{Value, json};
 
 use super::consumer::{connection_if_online, running_info};
-use super::java::{self, MqadminTable, MqadminTableLayout};
-use super::produce::MqadminProducer;
+use super::java::{self, ResultTable, TableLayout};
+use super::produce::RoundRobinProducer;
 use super::topic::groups_of;
-use super::{
-    MqadminCommand, MqadminCommandContext, ROUTE_OF, TOPIC, broker, flag, required, value,
-};
+use super::{CommandContext, CommandSpec, ROUTE_OF, TOPIC, broker, flag, required, value};
 use crate::admin::message::value as as_json;
 use crate::message::shown_body;
 
-const BEGIN: super::MqadminOptionSpec = value(
+const BEGIN: super::OptionSpec = value(
     'b',
     "beginTimestamp",
     "Only what was stored since, in milliseconds or as yyyy-MM-dd#HH:mm:ss:SSS",
 );
-const END: super::MqadminOptionSpec = value(
+const END: super::OptionSpec = value(
     'e',
     "endTimestamp",
     "Only what was stored before, in the same forms",
 );
-const TAGS: super::MqadminOptionSpec = value('s', "subExpression", "Only these tags, TagA || TagB");
-const CHARSET: super::MqadminOptionSpec = value('c', "charsetName", "UTF-8, the only one there is");
+const TAGS: super::OptionSpec = value('s', "subExpression", "Only these tags, TagA || TagB");
+const CHARSET: super::OptionSpec = value('c', "charsetName", "UTF-8, the only one there is");
 /// The number of messages per pull request.
 const BATCH: i32 = 32;
 /// The most messages that a query by unique id returns. Several messages can have the same unique
 /// id, because retries keep it.
 const MAX_MESSAGES_PER_ID: i32 = 32;
 
-pub(super) const COMMANDS: &[MqadminCommand] = &[
-    MqadminCommand::query(
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    CommandSpec::query(
         "queryMsgById",
         "Messages by id, and who has consumed them",
         &[
@@ -65,7 +63,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(query_by_id(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "queryMsgByKey",
         "Messages by key",
         &[
@@ -88,7 +86,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(query_by_key(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "queryMsgByUniqueKey",
         "A message by the id that its producer gave it, and who has consumed it",
         &[
@@ -105,7 +103,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(query_by_unique_key(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "queryMsgByOffset",
         "The message at a place in a queue, and who has consumed it",
         &[
@@ -117,7 +115,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(query_by_offset(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "queryMsgTraceById",
         "What producers and consumers reported of a message",
         &[
@@ -133,7 +131,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(query_trace(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "printMsg",
         "Every message of a topic",
         &[
@@ -147,7 +145,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(print_topic(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "printMsgByQueue",
         "Every message of a queue",
         &[
@@ -164,7 +162,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(print_queue(call)),
     ),
-    MqadminCommand::action(
+    CommandSpec::action(
         "consumeMessage",
         "Messages of a topic, from the oldest on; no group's offsets change",
         &[
@@ -179,7 +177,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(consume(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "queryCq",
         "Entries of a queue, as the broker keeps them",
         &[
@@ -210,7 +208,7 @@ fn property_or_null<'a>(message: &'a MessageExt, name: &str) -> &'a str {
 /// Whether a group has consumed a message (upstream: `messageTrackDetail`). Returns the name of
 /// upstream's `TrackType` and, if the group is offline or cannot be queried, the reason.
 async fn track(
-    call: &MqadminCommandContext,
+    call: &CommandContext,
     route: &TopicRouteData,
     message: &MessageExt,
     group: &str,
@@ -257,7 +255,7 @@ struct MessagePrintOptions {
 
 /// Prints messages in detail, each with its consumption state in every group of its topic.
 async fn show(
-    call: &MqadminCommandContext,
+    call: &CommandContext,
     route: &TopicRouteData,
     messages: &[MessageExt],
     options: MessagePrintOptions,
@@ -356,7 +354,7 @@ fn write_body_file(message: &MessageExt) -> Result<String> {
 }
 
 /// Whether `--bodyFormat` is given. Fails if it is not UTF-8.
-fn wants_body(call: &MqadminCommandContext) -> Result<bool> {
+fn wants_body(call: &CommandContext) -> Result<bool> {
     require_utf8(call.get("bodyFormat"))?;
     Ok(call.get("bodyFormat").is_some())
 }
@@ -373,13 +371,13 @@ fn require_utf8(charset: Option<&str>) -> Result<()> {
 }
 
 /// The route of the topic, or of the topic that `--cluster` names instead.
-async fn route_for(call: &MqadminCommandContext, topic: &str) -> Result<TopicRouteData> {
+async fn route_for(call: &CommandContext, topic: &str) -> Result<TopicRouteData> {
     let other = call.matches.try_get_one::<String>("cluster").ok().flatten();
     let routed = other.map_or(topic, |other| other.trim());
     Ok(call.admin.require_route(routed).await?)
 }
 
-async fn query_by_id(call: MqadminCommandContext) -> Result<()> {
+async fn query_by_id(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let route = route_for(&call, topic).await?;
     let prints_body = wants_body(&call)?;
@@ -410,8 +408,8 @@ async fn query_by_id(call: MqadminCommandContext) -> Result<()> {
 }
 
 /// Sends stored messages to their topics again, and prints each result.
-async fn resend(call: &MqadminCommandContext, messages: &[MessageExt]) -> Result<()> {
-    let mut producer = MqadminProducer::new(call.admin.clone(), "ReSendMsgById");
+async fn resend(call: &CommandContext, messages: &[MessageExt]) -> Result<()> {
+    let mut producer = RoundRobinProducer::new(call.admin.clone(), "ReSendMsgById");
     for message in messages {
         let (queue, id, result) = producer.resend(message).await?;
         say!(
@@ -429,7 +427,7 @@ async fn resend(call: &MqadminCommandContext, messages: &[MessageExt]) -> Result
 /// Sends stored messages to one consumer, which consumes them at once. The offsets of the group do
 /// not change.
 async fn consume_directly(
-    call: &MqadminCommandContext,
+    call: &CommandContext,
     route: &TopicRouteData,
     messages: &[MessageExt],
     group: &str,
@@ -470,7 +468,7 @@ async fn consume_directly(
     Ok(())
 }
 
-const KEYS: MqadminTableLayout = MqadminTableLayout {
+const KEYS: TableLayout = TableLayout {
     heading_format: "%-50s %4s %40s",
     row_format: "%-50s %4d %40d",
     columns: &[
@@ -481,7 +479,7 @@ const KEYS: MqadminTableLayout = MqadminTableLayout {
 };
 
 /// The [`KEYS`] table of 5.4 and newer. It adds the index key, from which a paged query continues.
-const INDEX_KEYS: MqadminTableLayout = MqadminTableLayout {
+const INDEX_KEYS: TableLayout = TableLayout {
     heading_format: "%-50s %4s %40s %s",
     row_format: "%-50s %4d %40d %s",
     columns: &[
@@ -492,7 +490,7 @@ const INDEX_KEYS: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-async fn query_by_key(call: MqadminCommandContext) -> Result<()> {
+async fn query_by_key(call: CommandContext) -> Result<()> {
     const HOUR_MS: i64 = 3_600_000;
     let topic = call.require("topic");
     let key = call.require("msgKey");
@@ -523,7 +521,7 @@ async fn query_by_key(call: MqadminCommandContext) -> Result<()> {
         bail!("{topic} has no message with the {kind_name} {key}");
     }
 
-    let mut listing = MqadminTable::new(if is_paged { &INDEX_KEYS } else { &KEYS });
+    let mut listing = ResultTable::new(if is_paged { &INDEX_KEYS } else { &KEYS });
     for message in &messages {
         let id = message.unique_id();
         let position = message.physical_offset;
@@ -545,7 +543,7 @@ async fn query_by_key(call: MqadminCommandContext) -> Result<()> {
 
 /// Fetches one page of results from each broker of the route. Each page is sorted newest first.
 async fn query_pages(
-    call: &MqadminCommandContext,
+    call: &CommandContext,
     route: &TopicRouteData,
     query: &MessageKeyQuery<'_>,
 ) -> Result<Vec<MessageExt>> {
@@ -558,10 +556,7 @@ async fn query_pages(
     Ok(messages)
 }
 
-fn retain_in_time_range(
-    call: &MqadminCommandContext,
-    messages: &mut Vec<MessageExt>,
-) -> Result<()> {
+fn retain_in_time_range(call: &CommandContext, messages: &mut Vec<MessageExt>) -> Result<()> {
     let begin = call.time("beginTimestamp")?;
     let end = call.time("endTimestamp")?;
     messages.retain(|m| {
@@ -571,7 +566,7 @@ fn retain_in_time_range(
     Ok(())
 }
 
-async fn query_by_unique_key(call: MqadminCommandContext) -> Result<()> {
+async fn query_by_unique_key(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let id = call.require("msgId");
     let route = route_for(&call, topic).await?;
@@ -596,7 +591,7 @@ async fn query_by_unique_key(call: MqadminCommandContext) -> Result<()> {
     show(&call, &route, &messages, options).await
 }
 
-async fn query_by_offset(call: MqadminCommandContext) -> Result<()> {
+async fn query_by_offset(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let broker_name = call.require("brokerName");
     let route = call.admin.require_route(topic).await?;
@@ -622,7 +617,7 @@ async fn query_by_offset(call: MqadminCommandContext) -> Result<()> {
 
 const TRACE: &str = "%-10s %-20s %-20s %-20s %-10s %-10s";
 
-async fn query_trace(call: MqadminCommandContext) -> Result<()> {
+async fn query_trace(call: CommandContext) -> Result<()> {
     let topic = call.get("traceTopic").unwrap_or(TRACE_TOPIC);
     let id = call.require("msgId");
     let route = call.admin.require_route(topic).await?;
@@ -709,11 +704,7 @@ struct QueueReadRange {
 }
 
 impl QueueReadRange {
-    async fn new(
-        call: &MqadminCommandContext,
-        queue: MessageQueue,
-        address: String,
-    ) -> Result<Self> {
+    async fn new(call: &CommandContext, queue: MessageQueue, address: String) -> Result<Self> {
         let offset_at = |time| {
             call.admin
                 .search_offset(&address, &queue.topic, queue.queue_id, time)
@@ -748,7 +739,7 @@ impl QueueReadRange {
     /// upstream's `PullStatus`.
     async fn pull(
         &mut self,
-        call: &MqadminCommandContext,
+        call: &CommandContext,
         max_count: i32,
     ) -> Result<(Vec<MessageExt>, &'static str)> {
         let MessageQueue {
@@ -811,7 +802,7 @@ fn message_line(message: &MessageExt, broker_name: &str, prints_body: bool) -> S
     )
 }
 
-async fn print_topic(call: MqadminCommandContext) -> Result<()> {
+async fn print_topic(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     require_utf8(call.get("charsetName"))?;
     let prints_body = call.parse_bool("printBody").unwrap_or(true);
@@ -878,7 +869,7 @@ fn print_batch(range: &QueueReadRange, messages: &[MessageExt], status: &str, pr
     }
 }
 
-async fn print_queue(call: MqadminCommandContext) -> Result<()> {
+async fn print_queue(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let broker_name = call.require("brokerName");
     require_utf8(call.get("charsetName"))?;
@@ -928,7 +919,7 @@ fn count_by_tag(messages: &[MessageExt]) -> Vec<(&str, u64)> {
     ranking
 }
 
-async fn consume(call: MqadminCommandContext) -> Result<()> {
+async fn consume(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let broker_name = call.get("brokerName");
     let queue_id: Option<i32> = call.number("queueId")?;
@@ -988,7 +979,7 @@ async fn consume(call: MqadminCommandContext) -> Result<()> {
 }
 
 /// Prints the messages of a range, up to and including its `end_offset`. Returns their number.
-async fn consume_range(call: &MqadminCommandContext, mut range: QueueReadRange) -> Result<i64> {
+async fn consume_range(call: &CommandContext, mut range: QueueReadRange) -> Result<i64> {
     let queue = java::queue(&range.queue);
     let mut message_count = 0;
     while range.start_offset <= range.end_offset {
@@ -1016,7 +1007,7 @@ async fn consume_range(call: &MqadminCommandContext, mut range: QueueReadRange) 
     Ok(message_count)
 }
 
-async fn query_consume_queue_entries(call: MqadminCommandContext) -> Result<()> {
+async fn query_consume_queue_entries(call: CommandContext) -> Result<()> {
     const LINE: &str = "======================================";
     let topic = call.require("topic");
     let address = match call.get("broker") {

@@ -31,31 +31,31 @@ use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Args as _, FromArgMatches as _};
 use remoting::RemotingClient;
 
-use self::java::MqadminTable;
+use self::java::ResultTable;
 use crate::global_args::GlobalArgs;
 use crate::output::OutputFormat;
 
-type MqadminCommandFuture = Pin<Box<dyn Future<Output = Result<()>>>>;
+type CommandFuture = Pin<Box<dyn Future<Output = Result<()>>>>;
 
 /// The definition of one `mqadmin` command: its name, help, options and implementation.
-struct MqadminCommand {
+struct CommandSpec {
     name: &'static str,
     about: &'static str,
-    options: &'static [MqadminOptionSpec],
+    options: &'static [OptionSpec],
     /// Long names of options of which at least one must be given.
     requires_one_of: &'static [&'static str],
     /// The command has a result that `--output json` can show.
     has_json_output: bool,
-    run: fn(MqadminCommandContext) -> MqadminCommandFuture,
+    run: fn(CommandContext) -> CommandFuture,
 }
 
-impl MqadminCommand {
+impl CommandSpec {
     /// A command that changes something.
     const fn action(
         name: &'static str,
         about: &'static str,
-        options: &'static [MqadminOptionSpec],
-        run: fn(MqadminCommandContext) -> MqadminCommandFuture,
+        options: &'static [OptionSpec],
+        run: fn(CommandContext) -> CommandFuture,
     ) -> Self {
         Self {
             name,
@@ -71,8 +71,8 @@ impl MqadminCommand {
     const fn query(
         name: &'static str,
         about: &'static str,
-        options: &'static [MqadminOptionSpec],
-        run: fn(MqadminCommandContext) -> MqadminCommandFuture,
+        options: &'static [OptionSpec],
+        run: fn(CommandContext) -> CommandFuture,
     ) -> Self {
         Self {
             has_json_output: true,
@@ -88,15 +88,15 @@ impl MqadminCommand {
 }
 
 /// An option with the same names as in Apache's tool.
-struct MqadminOptionSpec {
+struct OptionSpec {
     short: Option<char>,
     long: &'static str,
-    kind: MqadminOptionKind,
+    kind: OptionKind,
     help: &'static str,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum MqadminOptionKind {
+enum OptionKind {
     /// The option has no value.
     Flag,
     /// The option is optional and has a value.
@@ -105,25 +105,25 @@ enum MqadminOptionKind {
     Required,
 }
 
-const fn flag(short: char, long: &'static str, help: &'static str) -> MqadminOptionSpec {
-    opt(Some(short), long, MqadminOptionKind::Flag, help)
+const fn flag(short: char, long: &'static str, help: &'static str) -> OptionSpec {
+    opt(Some(short), long, OptionKind::Flag, help)
 }
 
-const fn value(short: char, long: &'static str, help: &'static str) -> MqadminOptionSpec {
-    opt(Some(short), long, MqadminOptionKind::Value, help)
+const fn value(short: char, long: &'static str, help: &'static str) -> OptionSpec {
+    opt(Some(short), long, OptionKind::Value, help)
 }
 
-const fn required(short: char, long: &'static str, help: &'static str) -> MqadminOptionSpec {
-    opt(Some(short), long, MqadminOptionKind::Required, help)
+const fn required(short: char, long: &'static str, help: &'static str) -> OptionSpec {
+    opt(Some(short), long, OptionKind::Required, help)
 }
 
 const fn opt(
     short: Option<char>,
     long: &'static str,
-    kind: MqadminOptionKind,
+    kind: OptionKind,
     help: &'static str,
-) -> MqadminOptionSpec {
-    MqadminOptionSpec {
+) -> OptionSpec {
+    OptionSpec {
         short,
         long,
         kind,
@@ -131,12 +131,12 @@ const fn opt(
     }
 }
 
-const BROKER: MqadminOptionSpec = value('b', "brokerAddr", "Broker address, host:port");
-const CLUSTER: MqadminOptionSpec = value('c', "clusterName", "Every master of this cluster");
-const TOPIC: MqadminOptionSpec = required('t', "topic", "Topic name");
+const BROKER: OptionSpec = value('b', "brokerAddr", "Broker address, host:port");
+const CLUSTER: OptionSpec = value('c', "clusterName", "Every master of this cluster");
+const TOPIC: OptionSpec = required('t', "topic", "Topic name");
 /// The `-c` option that names another topic whose route is used. Light queues (of rocketmq-mqtt)
 /// need it, because they have no route of their own.
-const ROUTE_OF: MqadminOptionSpec = value(
+const ROUTE_OF: OptionSpec = value(
     'c',
     "cluster",
     "Another topic, or the cluster's name, whose route is taken",
@@ -175,7 +175,7 @@ const UNSUPPORTED_COMMANDS: [(&str, &[&str]); 6] = [
     ),
 ];
 
-fn commands() -> impl Iterator<Item = &'static MqadminCommand> {
+fn commands() -> impl Iterator<Item = &'static CommandSpec> {
     [
         cluster::COMMANDS,
         topic::COMMANDS,
@@ -196,13 +196,13 @@ fn commands() -> impl Iterator<Item = &'static MqadminCommand> {
 }
 
 /// The options with which a command was called, and the client that sends its requests.
-struct MqadminCommandContext {
+struct CommandContext {
     matches: ArgMatches,
     admin: AdminClient,
     output: OutputFormat,
 }
 
-impl MqadminCommandContext {
+impl CommandContext {
     /// The value of an option without surrounding blanks.
     fn get(&self, long: &str) -> Option<&str> {
         self.matches.get_one::<String>(long).map(|v| v.trim())
@@ -260,7 +260,7 @@ impl MqadminCommandContext {
         Ok(masters.into_values().collect())
     }
 
-    fn show(&self, listing: &MqadminTable) -> Result<()> {
+    fn show(&self, listing: &ResultTable) -> Result<()> {
         self.output
             .show(&listing.json(), || crate::output::print(&listing.text()))
     }
@@ -293,15 +293,15 @@ pub(crate) fn parser() -> clap::Command {
 
 /// The usage line of a command. It uses short options, because the long ones do not fit into a
 /// line.
-fn usage(command: &MqadminCommand) -> String {
-    let shortest = |option: &MqadminOptionSpec| match option.short {
+fn usage(command: &CommandSpec) -> String {
+    let shortest = |option: &OptionSpec| match option.short {
         Some(letter) => format!("-{letter}"),
         None => format!("--{}", option.long),
     };
 
     let mut usage = format!("mqadmin {} [OPTIONS]", command.name);
     let options = || command.options.iter();
-    for option in options().filter(|option| option.kind == MqadminOptionKind::Required) {
+    for option in options().filter(|option| option.kind == OptionKind::Required) {
         usage += &format!(" {} <VALUE>", shortest(option));
     }
 
@@ -316,7 +316,7 @@ fn usage(command: &MqadminCommand) -> String {
 }
 
 /// Builds the clap parser of a command.
-fn subcommand(command: &MqadminCommand) -> clap::Command {
+fn subcommand(command: &CommandSpec) -> clap::Command {
     let mut parser = clap::Command::new(command.name)
         .about(command.about)
         .override_usage(usage(command));
@@ -344,9 +344,9 @@ fn subcommand(command: &MqadminCommand) -> clap::Command {
             arg = arg.short(short);
         }
         parser = parser.arg(match option.kind {
-            MqadminOptionKind::Flag => arg.action(ArgAction::SetTrue),
+            OptionKind::Flag => arg.action(ArgAction::SetTrue),
             kind => arg
-                .required(kind == MqadminOptionKind::Required)
+                .required(kind == OptionKind::Required)
                 .value_name("VALUE")
                 .allow_hyphen_values(true),
         });
@@ -399,13 +399,13 @@ fn normalize_args(args: &[OsString]) -> Vec<OsString> {
 }
 
 /// A valid command line.
-pub(crate) struct ParsedMqadminCommand {
-    command: &'static MqadminCommand,
+pub(crate) struct ParsedCommand {
+    command: &'static CommandSpec,
     matches: ArgMatches,
 }
 
 /// Parses `args`, which begin with the program's name.
-pub(crate) fn parse(args: &[OsString]) -> Result<ParsedMqadminCommand, clap::Error> {
+pub(crate) fn parse(args: &[OsString]) -> Result<ParsedCommand, clap::Error> {
     let args = normalize_args(args);
     let command_name = args.get(1).and_then(|name| name.to_str());
     if let Some(name) = command_name
@@ -420,7 +420,7 @@ pub(crate) fn parse(args: &[OsString]) -> Result<ParsedMqadminCommand, clap::Err
         .remove_subcommand()
         .and_then(|(name, matches)| {
             let command = commands().find(|command| command.name == name)?;
-            Some(ParsedMqadminCommand { command, matches })
+            Some(ParsedCommand { command, matches })
         })
         .ok_or_else(|| clap::Error::new(ErrorKind::MissingSubcommand))
 }
@@ -437,8 +437,8 @@ fn unsupported_reason(command_name: &str) -> Option<&'static str> {
         .map(|(reason, _)| *reason)
 }
 
-pub(crate) fn run(line: ParsedMqadminCommand) -> Result<()> {
-    let ParsedMqadminCommand { command, matches } = line;
+pub(crate) fn run(line: ParsedCommand) -> Result<()> {
+    let ParsedCommand { command, matches } = line;
     let global = GlobalArgs::from_arg_matches(&matches)?;
     crate::client::connect_as(global.identity()?);
 
@@ -458,7 +458,7 @@ pub(crate) fn run(line: ParsedMqadminCommand) -> Result<()> {
         let name_servers = name_servers.as_deref().unwrap_or_default();
         let config = crate::client::client(server.map_or(name_servers, |address| address.trim()));
         let admin = AdminClient::new(RemotingClient::new(config), name_servers);
-        (command.run)(MqadminCommandContext {
+        (command.run)(CommandContext {
             matches,
             admin,
             output,
@@ -483,18 +483,18 @@ pub(crate) fn run(line: ParsedMqadminCommand) -> Result<()> {
 mod tests {
     use super::*;
 
-    fn parsed(text: &str) -> Result<ParsedMqadminCommand, clap::Error> {
+    fn parsed(text: &str) -> Result<ParsedCommand, clap::Error> {
         let args: Vec<OsString> = text.split(' ').map(Into::into).collect();
         parse(&args)
     }
 
     #[test]
-    fn every_command_is_sound() {
+    fn every_command_definition_is_valid() {
         parser().debug_assert();
     }
 
     #[test]
-    fn names_and_options_as_hands_type_them() {
+    fn apache_spellings_of_commands_and_options_are_accepted() {
         let long = parsed("mqadmin UPDATETOPIC -clusterName C -topic=T -n h:1 -r 4").unwrap();
         assert_eq!(long.command.name, "updateTopic");
         let get = |name: &str| long.matches.get_one::<String>(name).map(String::as_str);
@@ -519,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_use_is_told_before_anything_is_asked() {
+    fn usage_errors_are_reported_before_any_request() {
         for (text, expected) in [
             ("mqadmin updateTopic -t T", "--brokerAddr"),
             ("mqadmin deleteTopic -t T", "--clusterName"),

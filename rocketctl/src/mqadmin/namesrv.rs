@@ -5,45 +5,45 @@ use std::collections::BTreeMap;
 use anyhow::{Result, bail};
 use serde_json::json;
 
-use super::{MqadminCommand, MqadminCommandContext, java, required};
+use super::{CommandContext, CommandSpec, java, required};
 
-const NAMESPACE: super::MqadminOptionSpec = required('s', "namespace", "Namespace");
-const KEY: super::MqadminOptionSpec = required('k', "key", "Key");
-const BROKER_NAME: super::MqadminOptionSpec =
+const NAMESPACE: super::OptionSpec = required('s', "namespace", "Namespace");
+const KEY: super::OptionSpec = required('k', "key", "Key");
+const BROKER_NAME: super::OptionSpec =
     required('b', "brokerName", "Broker name, as clusterList shows it");
 
-pub(super) const COMMANDS: &[MqadminCommand] = &[
-    MqadminCommand::action(
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    CommandSpec::action(
         "updateKvConfig",
         "Writes a pair of the name servers' key-value table",
         &[NAMESPACE, KEY, required('v', "value", "Its value")],
         |call| Box::pin(put(call)),
     ),
-    MqadminCommand::action(
+    CommandSpec::action(
         "deleteKvConfig",
         "Deletes a pair of the name servers' key-value table",
         &[NAMESPACE, KEY],
         |call| Box::pin(delete(call)),
     ),
-    MqadminCommand::action(
+    CommandSpec::action(
         "wipeWritePerm",
         "Sends producers away from a broker, on every name server",
         &[BROKER_NAME],
         |call| Box::pin(set_write_perm(call, false)),
     ),
-    MqadminCommand::action(
+    CommandSpec::action(
         "addWritePerm",
         "Lets producers come back to a broker, on every name server",
         &[BROKER_NAME],
         |call| Box::pin(set_write_perm(call, true)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "getNamesrvConfig",
         "The configuration of every name server",
         &[],
         |call| Box::pin(show_config(call)),
     ),
-    MqadminCommand::action(
+    CommandSpec::action(
         "updateNamesrvConfig",
         "Changes a key of every name server while it runs",
         &[KEY, required('v', "value", "Its value")],
@@ -51,7 +51,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
     ),
 ];
 
-async fn put(call: MqadminCommandContext) -> Result<()> {
+async fn put(call: CommandContext) -> Result<()> {
     call.admin
         .put_kv(
             call.require("namespace"),
@@ -63,7 +63,7 @@ async fn put(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn delete(call: MqadminCommandContext) -> Result<()> {
+async fn delete(call: CommandContext) -> Result<()> {
     call.admin
         .delete_kv(call.require("namespace"), call.require("key"))
         .await?;
@@ -72,12 +72,12 @@ async fn delete(call: MqadminCommandContext) -> Result<()> {
 }
 
 /// The addresses of all name servers.
-async fn name_servers(call: &MqadminCommandContext) -> Result<Vec<String>> {
+async fn name_servers(call: &CommandContext) -> Result<Vec<String>> {
     let addresses = call.admin.name_server_addresses().await?;
     Ok(addresses.iter().map(ToString::to_string).collect())
 }
 
-async fn set_write_perm(call: MqadminCommandContext, is_writable: bool) -> Result<()> {
+async fn set_write_perm(call: CommandContext, is_writable: bool) -> Result<()> {
     let broker = call.require("brokerName");
     let verb = if is_writable { "add" } else { "wipe" };
     let mut failure_count = 0;
@@ -106,7 +106,7 @@ async fn set_write_perm(call: MqadminCommandContext, is_writable: bool) -> Resul
     Ok(())
 }
 
-async fn show_config(call: MqadminCommandContext) -> Result<()> {
+async fn show_config(call: CommandContext) -> Result<()> {
     let mut configs = BTreeMap::new();
     for address in name_servers(&call).await? {
         let values = call.admin.name_server_config(&address).await?;
@@ -126,7 +126,7 @@ async fn show_config(call: MqadminCommandContext) -> Result<()> {
     })
 }
 
-async fn update(call: MqadminCommandContext) -> Result<()> {
+async fn update(call: CommandContext) -> Result<()> {
     let key = call.require("key");
     let value = call.require("value");
     let changes = BTreeMap::from([(key.to_owned(), value.to_owned())]);

@@ -5,18 +5,18 @@ use anyhow::{Context, Result, bail};
 use serde_json::json;
 
 use super::consumer::consume_stats;
-use super::java::{self, MqadminTable, MqadminTableLayout};
-use super::{MqadminCommand, MqadminCommandContext, ROUTE_OF, TOPIC, required, value};
+use super::java::{self, ResultTable, TableLayout};
+use super::{CommandContext, CommandSpec, ROUTE_OF, TOPIC, required, value};
 
-const GROUP: super::MqadminOptionSpec = required('g', "group", "Consumer group");
-const FORCE: super::MqadminOptionSpec = value(
+const GROUP: super::OptionSpec = required('g', "group", "Consumer group");
+const FORCE: super::OptionSpec = value(
     'f',
     "force",
     "false: only back, unless brokers have useServerSideResetOffset (the default)",
 );
 
-pub(super) const COMMANDS: &[MqadminCommand] = &[
-    MqadminCommand::query(
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    CommandSpec::query(
         "resetOffsetByTime",
         "Lets a consumer group go on from a time",
         &[
@@ -39,13 +39,13 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(reset_by_time(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "skipAccumulatedMessage",
         "Lets a consumer group go on with what comes next",
         &[GROUP, TOPIC, FORCE, ROUTE_OF],
         |call| Box::pin(skip(call)),
     ),
-    MqadminCommand::action(
+    CommandSpec::action(
         "cloneGroupOffset",
         "Gives a consumer group the offsets of another",
         &[
@@ -63,7 +63,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
 ];
 
 /// The table of a reset that the brokers performed.
-const BROKER_RESET: MqadminTableLayout = MqadminTableLayout {
+const BROKER_RESET: TableLayout = TableLayout {
     heading_format: "%-40s  %-40s  %-40s",
     row_format: "%-40.32s  %-40d  %-40d",
     columns: &[
@@ -79,7 +79,7 @@ const BROKER_RESET: MqadminTableLayout = MqadminTableLayout {
 /// commits the offsets.
 macro_rules! offline_layout {
     ($last:literal) => {
-        MqadminTableLayout {
+        TableLayout {
             heading_format: "%-20s  %-20s  %-20s  %-20s  %-20s  %-20s",
             row_format: "%-20.32s  %-20d  %-20d  %-20d  %-20d  %-20d",
             columns: &[
@@ -95,17 +95,17 @@ macro_rules! offline_layout {
 }
 
 /// The table of `resetOffsetByTime` for an offline group.
-const RESET: MqadminTableLayout = offline_layout!("#resetOffset");
+const RESET: TableLayout = offline_layout!("#resetOffset");
 /// The table of `skipAccumulatedMessage` for an offline group.
-const SKIPPED: MqadminTableLayout = offline_layout!("#rollbackOffset");
+const SKIPPED: TableLayout = offline_layout!("#rollbackOffset");
 
 /// Resets the offsets of a group. Returns the table of new offsets, and whether the brokers
 /// performed the reset. If this tool had to commit the offsets, the table has `offline_layout`.
 async fn reset(
-    call: &MqadminCommandContext,
+    call: &CommandContext,
     target: OffsetResetTarget,
-    offline_layout: &'static MqadminTableLayout,
-) -> Result<(MqadminTable, bool)> {
+    offline_layout: &'static TableLayout,
+) -> Result<(ResultTable, bool)> {
     let group = call.require("group");
     let topic = call.require("topic");
     let force = call.parse_bool("force").unwrap_or(true);
@@ -135,7 +135,7 @@ async fn reset(
         || queues
             .iter()
             .any(|reset| reset.offline_old_and_target_offsets.is_none());
-    let mut listing = MqadminTable::new(if is_reset_by_broker {
+    let mut listing = ResultTable::new(if is_reset_by_broker {
         &BROKER_RESET
     } else {
         offline_layout
@@ -158,7 +158,7 @@ async fn reset(
     Ok((listing, is_reset_by_broker))
 }
 
-async fn reset_by_time(call: MqadminCommandContext) -> Result<()> {
+async fn reset_by_time(call: CommandContext) -> Result<()> {
     let group = call.require("group");
     let topic = call.require("topic");
     let time_text = call.require("timestamp");
@@ -190,7 +190,7 @@ async fn reset_by_time(call: MqadminCommandContext) -> Result<()> {
 }
 
 /// `resetOffsetByTime --queue`: resets one queue to `--offset`, or else to its offset at `time_ms`.
-async fn reset_one_queue(call: &MqadminCommandContext, queue_id: i32, time_ms: i64) -> Result<()> {
+async fn reset_one_queue(call: &CommandContext, queue_id: i32, time_ms: i64) -> Result<()> {
     let group = call.require("group");
     let topic = call.require("topic");
     let time_text = call.require("timestamp");
@@ -217,12 +217,12 @@ async fn reset_one_queue(call: &MqadminCommandContext, queue_id: i32, time_ms: i
     })
 }
 
-async fn skip(call: MqadminCommandContext) -> Result<()> {
+async fn skip(call: CommandContext) -> Result<()> {
     let (listing, _) = reset(&call, OffsetResetTarget::End, &SKIPPED).await?;
     call.show(&listing)
 }
 
-async fn copy(call: MqadminCommandContext) -> Result<()> {
+async fn copy(call: CommandContext) -> Result<()> {
     let source_group = call.require("srcGroup");
     let target_group = call.require("destGroup");
     let topic = call.require("topic");

@@ -9,12 +9,12 @@ use protocol::body::MessageQueue;
 use protocol::message::{property, push_property};
 use serde_json::json;
 
-use super::java::{self, MqadminTable, MqadminTableLayout};
-use super::{MqadminCommand, MqadminCommandContext, TOPIC, required, value};
+use super::java::{self, ResultTable, TableLayout};
+use super::{CommandContext, CommandSpec, TOPIC, required, value};
 use crate::message::writable_queues;
 
-pub(super) const COMMANDS: &[MqadminCommand] = &[
-    MqadminCommand::query(
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    CommandSpec::query(
         "sendMessage",
         "Sends a message",
         &[
@@ -28,7 +28,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(send(call)),
     ),
-    MqadminCommand::action(
+    CommandSpec::action(
         "sendMsgStatus",
         "Sends messages to one broker and shows how long each takes",
         &[
@@ -42,7 +42,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(measure_broker(call)),
     ),
-    MqadminCommand::action(
+    CommandSpec::action(
         "checkMsgSendRT",
         "Sends messages to each queue of a topic in turn and shows how long each takes",
         &[
@@ -60,14 +60,14 @@ pub(super) fn filled(size: usize) -> Vec<u8> {
 }
 
 /// Sends messages to the queues of a topic in turn.
-pub(super) struct MqadminProducer {
+pub(super) struct RoundRobinProducer {
     admin: AdminClient,
     producer_group: &'static str,
     queues_by_topic: BTreeMap<String, Vec<(MessageQueue, String)>>,
     sent_count: u64,
 }
 
-impl MqadminProducer {
+impl RoundRobinProducer {
     pub(super) fn new(admin: AdminClient, producer_group: &'static str) -> Self {
         Self {
             admin,
@@ -161,7 +161,7 @@ impl MqadminProducer {
     }
 }
 
-const SENT: MqadminTableLayout = MqadminTableLayout {
+const SENT: TableLayout = TableLayout {
     heading_format: "%-32s  %-4s  %-20s    %s",
     row_format: "%-32s  %-4s  %-20s    %s",
     columns: &[
@@ -172,7 +172,7 @@ const SENT: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-async fn send(call: MqadminCommandContext) -> Result<()> {
+async fn send(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let broker = call.get("broker");
     let queue_id: Option<i32> = call.number("qid")?;
@@ -188,13 +188,13 @@ async fn send(call: MqadminCommandContext) -> Result<()> {
         (property::KEYS, call.get("key")),
         (property::TAGS, call.get("tags")),
     ];
-    let mut producer = MqadminProducer::new(call.admin.clone(), "rocketctl_producer");
+    let mut producer = RoundRobinProducer::new(call.admin.clone(), "rocketctl_producer");
     let body = call.require("body").as_bytes();
     let (id, result) = producer
         .send_to(&queue, &address, &properties, body)
         .await?;
 
-    let mut listing = MqadminTable::new(&SENT);
+    let mut listing = ResultTable::new(&SENT);
     listing.row([
         json!(queue.broker_name),
         json!(result.header.queue_id),
@@ -206,7 +206,7 @@ async fn send(call: MqadminCommandContext) -> Result<()> {
 
 /// The queue to which `sendMessage` sends, and the address of its broker.
 async fn choose_queue(
-    call: &MqadminCommandContext,
+    call: &CommandContext,
     topic: &str,
     broker: Option<&str>,
     queue_id: Option<i32>,
@@ -233,10 +233,10 @@ async fn choose_queue(
     })
 }
 
-async fn measure_broker(call: MqadminCommandContext) -> Result<()> {
+async fn measure_broker(call: CommandContext) -> Result<()> {
     let topic = call.require("brokerName");
     let body = filled(call.number("messageSize")?.unwrap_or(128));
-    let mut producer = MqadminProducer::new(call.admin.clone(), "PID_SMSC");
+    let mut producer = RoundRobinProducer::new(call.admin.clone(), "PID_SMSC");
 
     // The first message opens the connection, so its time is not shown.
     producer.send(topic, &filled(16)).await?;
@@ -254,13 +254,13 @@ async fn measure_broker(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn measure_round_trips(call: MqadminCommandContext) -> Result<()> {
+async fn measure_round_trips(call: CommandContext) -> Result<()> {
     const COLUMNS: &str = "%-32s  %-4s  %-20s    %s";
     let topic = call.require("topic");
     let amount = call.number("amount")?.unwrap_or(100_u32);
     let body = filled(call.number("size")?.unwrap_or(128));
     let queues = writable_queues(&call.admin, topic).await?;
-    let mut producer = MqadminProducer::new(call.admin.clone(), "rocketctl_checkMsgSendRT");
+    let mut producer = RoundRobinProducer::new(call.admin.clone(), "rocketctl_checkMsgSendRT");
 
     let titles = ["#Broker Name", "#QID", "#Send Result", "#RT"].map(|title| json!(title));
     say!("{}", java::format(COLUMNS, &titles));

@@ -11,14 +11,12 @@ use protocol::body::{
 use protocol::constants::{MASTER_ID, ORDER_TOPIC_CONFIG};
 use serde_json::json;
 
-use super::java::{self, MqadminTable, MqadminTableLayout};
-use super::{
-    BROKER, CLUSTER, MqadminCommand, MqadminCommandContext, ROUTE_OF, TOPIC, flag, required, value,
-};
+use super::java::{self, ResultTable, TableLayout};
+use super::{BROKER, CLUSTER, CommandContext, CommandSpec, ROUTE_OF, TOPIC, flag, required, value};
 use crate::message::allocate;
 
-pub(super) const COMMANDS: &[MqadminCommand] = &[
-    MqadminCommand::action(
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    CommandSpec::action(
         "updateTopic",
         "Creates a topic, or changes it",
         &[
@@ -48,7 +46,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         |call| Box::pin(update(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    MqadminCommand::action(
+    CommandSpec::action(
         "updateTopicList",
         "Creates or changes the topics of a file",
         &[
@@ -63,13 +61,13 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         |call| Box::pin(update_list(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    MqadminCommand::action(
+    CommandSpec::action(
         "deleteTopic",
         "Deletes a topic from brokers and name servers, with its messages",
         &[TOPIC, required('c', "clusterName", "Its cluster")],
         |call| Box::pin(delete(call)),
     ),
-    MqadminCommand::action(
+    CommandSpec::action(
         "updateTopicPerm",
         "Changes who may read and write a topic",
         &[
@@ -81,25 +79,25 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         |call| Box::pin(update_perm(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    MqadminCommand::query(
+    CommandSpec::query(
         "topicRoute",
         "Where a topic lives: its queues and brokers",
         &[TOPIC, flag('l', "list", "As a table")],
         |call| Box::pin(show_route(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "topicStatus",
         "First and last offset of each queue, and the time of the last message",
         &[TOPIC, ROUTE_OF],
         |call| Box::pin(show_status(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "topicClusterList",
         "The clusters that have a topic",
         &[TOPIC],
         |call| Box::pin(show_clusters(call)),
     ),
-    MqadminCommand::query(
+    CommandSpec::query(
         "topicList",
         "Every topic the name servers know",
         &[flag(
@@ -109,7 +107,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         )],
         |call| Box::pin(list(call)),
     ),
-    MqadminCommand::action(
+    CommandSpec::action(
         "allocateMQ",
         "How the queues of a topic would be shared among consumers",
         &[
@@ -118,7 +116,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(allocate_queues(call)),
     ),
-    MqadminCommand::action(
+    CommandSpec::action(
         "updateOrderConf",
         "Shows or changes how many queues an ordered topic has on which broker",
         &[
@@ -130,7 +128,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
     ),
 ];
 
-async fn update(call: MqadminCommandContext) -> Result<()> {
+async fn update(call: CommandContext) -> Result<()> {
     let masters = call.masters("brokerAddr", "clusterName").await?;
     let flag_bit = |option, bit| {
         if call.parse_bool(option) == Some(true) {
@@ -201,7 +199,7 @@ pub(super) fn read_list<T: serde::de::DeserializeOwned>(file: &str) -> Result<Ve
     Ok(list)
 }
 
-async fn update_list(call: MqadminCommandContext) -> Result<()> {
+async fn update_list(call: CommandContext) -> Result<()> {
     let topics = CreateTopicListRequestBody {
         topic_config_list: read_list(call.require("filename"))?,
     };
@@ -212,7 +210,7 @@ async fn update_list(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn delete(call: MqadminCommandContext) -> Result<()> {
+async fn delete(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let cluster = call.require("clusterName");
     let masters = call.admin.masters(Some(cluster)).await?;
@@ -225,7 +223,7 @@ async fn delete(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn update_perm(call: MqadminCommandContext) -> Result<()> {
+async fn update_perm(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let perm: i32 = call.require_number("perm")?;
     let route = call.admin.require_route(topic).await?;
@@ -275,7 +273,7 @@ fn queues_on<'a>(route: &'a TopicRouteData, broker_name: &str) -> Option<&'a Que
         .find(|queues| queues.broker_name == broker_name)
 }
 
-const ROUTE: MqadminTableLayout = MqadminTableLayout {
+const ROUTE: TableLayout = TableLayout {
     heading_format: "%-45s %-32s %-50s %-10s %-11s %-5s",
     row_format: "%-45s %-32s %-50s %-10s %-11s %-5s",
     columns: &[
@@ -288,13 +286,13 @@ const ROUTE: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-async fn show_route(call: MqadminCommandContext) -> Result<()> {
+async fn show_route(call: CommandContext) -> Result<()> {
     let route = call.admin.require_route(call.require("topic")).await?;
     if !call.has("list") {
         return call.output.print(&route);
     }
 
-    let mut listing = MqadminTable::new(&ROUTE);
+    let mut listing = ResultTable::new(&ROUTE);
     let mut read_total = 0;
     let mut write_total = 0;
     let mut brokers: Vec<_> = route.broker_datas.iter().collect();
@@ -335,7 +333,7 @@ async fn show_route(call: MqadminCommandContext) -> Result<()> {
     })
 }
 
-const STATUS: MqadminTableLayout = MqadminTableLayout {
+const STATUS: TableLayout = TableLayout {
     heading_format: "%-32s  %-4s  %-20s  %-20s    %s",
     row_format: "%-32.32s  %-4d  %-20d  %-20d    %s",
     columns: &[
@@ -347,14 +345,14 @@ const STATUS: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-async fn show_status(call: MqadminCommandContext) -> Result<()> {
+async fn show_status(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let route = call
         .admin
         .require_route(call.get("cluster").unwrap_or(topic))
         .await?;
 
-    let mut listing = MqadminTable::new(&STATUS);
+    let mut listing = ResultTable::new(&STATUS);
     let mut tps = 0.0;
     let mut broker_names: Vec<&str> = route
         .broker_datas
@@ -399,14 +397,14 @@ fn clusters_of(route: &TopicRouteData) -> BTreeSet<&str> {
         .collect()
 }
 
-async fn show_clusters(call: MqadminCommandContext) -> Result<()> {
+async fn show_clusters(call: CommandContext) -> Result<()> {
     let route = call.admin.require_route(call.require("topic")).await?;
     let names = clusters_of(&route);
     call.output
         .show(&names, || names.iter().for_each(|name| say!("{name}")))
 }
 
-const USED: MqadminTableLayout = MqadminTableLayout {
+const USED: TableLayout = TableLayout {
     heading_format: "%-20s  %-48s  %-48s",
     row_format: "%-20.20s  %-64.64s  %-64.64s",
     columns: &[
@@ -418,7 +416,7 @@ const USED: MqadminTableLayout = MqadminTableLayout {
 
 /// The consumer groups that have consumed a topic.
 pub(super) async fn groups_of(
-    call: &MqadminCommandContext,
+    call: &CommandContext,
     route: &TopicRouteData,
     topic: &str,
 ) -> Result<BTreeSet<String>> {
@@ -442,7 +440,7 @@ pub(super) fn is_retry_or_dlq(topic: &str) -> bool {
     topic.starts_with("%RETRY%") || topic.starts_with("%DLQ%")
 }
 
-async fn list(call: MqadminCommandContext) -> Result<()> {
+async fn list(call: CommandContext) -> Result<()> {
     let topics = call.admin.topic_list().await?.topic_list;
     if !call.has("clusterModel") {
         return call
@@ -450,7 +448,7 @@ async fn list(call: MqadminCommandContext) -> Result<()> {
             .show(&topics, || topics.iter().for_each(|topic| say!("{topic}")));
     }
 
-    let mut listing = MqadminTable::new(&USED);
+    let mut listing = ResultTable::new(&USED);
     for topic in topics.iter().filter(|topic| !is_retry_or_dlq(topic)) {
         // The topic may have been deleted meanwhile.
         let route = call.admin.topic_route(topic).await?.unwrap_or_default();
@@ -472,7 +470,7 @@ async fn list(call: MqadminCommandContext) -> Result<()> {
     call.show(&listing)
 }
 
-async fn allocate_queues(call: MqadminCommandContext) -> Result<()> {
+async fn allocate_queues(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let route = call.admin.require_route(topic).await?;
     let queues: Vec<_> = read_queues(&route, topic).into_keys().collect();
@@ -489,7 +487,7 @@ async fn allocate_queues(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn manage_order_conf(call: MqadminCommandContext) -> Result<()> {
+async fn manage_order_conf(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     match call.require("method") {
         "get" => {

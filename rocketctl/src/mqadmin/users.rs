@@ -5,24 +5,22 @@ use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
 use serde_json::json;
 
 use super::accounts::brokers;
-use super::java::{MqadminTable, MqadminTableLayout};
-use super::{
-    BROKER, CLUSTER, MqadminCommand, MqadminCommandContext, MqadminOptionSpec, required, value,
-};
+use super::java::{ResultTable, TableLayout};
+use super::{BROKER, CLUSTER, CommandContext, CommandSpec, OptionSpec, required, value};
 
 /// The `-c` option of commands that make changes. It includes slaves, because Apache's slaves keep
 /// their own users.
-const EVERY_BROKER: MqadminOptionSpec = value('c', "clusterName", "Every broker of this cluster");
-const USER: MqadminOptionSpec = required('u', "username", "Name of the user");
-const TYPE: MqadminOptionSpec = value('t', "userType", "Super, or Normal (the default)");
-const SUBJECT: MqadminOptionSpec = required('s', "subject", "User:name");
-const FROM: MqadminOptionSpec = required(
+const EVERY_BROKER: OptionSpec = value('c', "clusterName", "Every broker of this cluster");
+const USER: OptionSpec = required('u', "username", "Name of the user");
+const TYPE: OptionSpec = value('t', "userType", "Super, or Normal (the default)");
+const SUBJECT: OptionSpec = required('s', "subject", "User:name");
+const FROM: OptionSpec = required(
     'f',
     "fromBroker",
     "Broker from which they are copied, host:port",
 );
-const TO: MqadminOptionSpec = required('t', "toBroker", "Broker that gets them, host:port");
-const PERMISSIONS: &[MqadminOptionSpec] = &[
+const TO: OptionSpec = required('t', "toBroker", "Broker that gets them, host:port");
+const PERMISSIONS: &[OptionSpec] = &[
     BROKER,
     EVERY_BROKER,
     SUBJECT,
@@ -45,8 +43,8 @@ const PERMISSIONS: &[MqadminOptionSpec] = &[
 ];
 const ONE_OF: &[&str] = &["brokerAddr", "clusterName"];
 
-pub(super) const COMMANDS: &[MqadminCommand] = &[
-    MqadminCommand::action(
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    CommandSpec::action(
         "createUser",
         "Creates a user",
         &[
@@ -59,7 +57,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         |call| Box::pin(create_user(call)),
     )
     .one_of(ONE_OF),
-    MqadminCommand::action(
+    CommandSpec::action(
         "updateUser",
         "Changes password, type or status of a user",
         &[
@@ -73,21 +71,21 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         |call| Box::pin(update_user(call)),
     )
     .one_of(ONE_OF),
-    MqadminCommand::action(
+    CommandSpec::action(
         "deleteUser",
         "Deletes a user with all permissions",
         &[BROKER, EVERY_BROKER, USER],
         |call| Box::pin(delete_user(call)),
     )
     .one_of(ONE_OF),
-    MqadminCommand::query(
+    CommandSpec::query(
         "getUser",
         "Shows a user",
         &[BROKER, CLUSTER, USER],
         |call| Box::pin(get_user(call)),
     )
     .one_of(ONE_OF),
-    MqadminCommand::query(
+    CommandSpec::query(
         "listUser",
         "Shows all users",
         &[
@@ -98,7 +96,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         |call| Box::pin(list_users(call)),
     )
     .one_of(ONE_OF),
-    MqadminCommand::action(
+    CommandSpec::action(
         "copyUser",
         "Copies users from one broker to another",
         &[
@@ -108,21 +106,21 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         ],
         |call| Box::pin(copy_users(call)),
     ),
-    MqadminCommand::action(
+    CommandSpec::action(
         "createAcl",
         "Gives a user a permission",
         PERMISSIONS,
         |call| Box::pin(grant(call, "create")),
     )
     .one_of(ONE_OF),
-    MqadminCommand::action(
+    CommandSpec::action(
         "updateAcl",
         "Changes a permission of a user",
         PERMISSIONS,
         |call| Box::pin(grant(call, "update")),
     )
     .one_of(ONE_OF),
-    MqadminCommand::action(
+    CommandSpec::action(
         "deleteAcl",
         "Deletes permissions of a user",
         &[
@@ -134,14 +132,14 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         |call| Box::pin(revoke(call)),
     )
     .one_of(ONE_OF),
-    MqadminCommand::query(
+    CommandSpec::query(
         "getAcl",
         "Shows the permissions of a user",
         &[BROKER, CLUSTER, SUBJECT],
         |call| Box::pin(get_acl(call)),
     )
     .one_of(ONE_OF),
-    MqadminCommand::query(
+    CommandSpec::query(
         "listAcl",
         "Shows the permissions of all users",
         &[
@@ -153,7 +151,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         |call| Box::pin(list_acls(call)),
     )
     .one_of(ONE_OF),
-    MqadminCommand::action(
+    CommandSpec::action(
         "copyAcl",
         "Copies permissions from one broker to another",
         &[
@@ -169,7 +167,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
     ),
 ];
 
-const USERS: MqadminTableLayout = MqadminTableLayout {
+const USERS: TableLayout = TableLayout {
     heading_format: "%-16s  %-22s  %-22s  %-22s",
     row_format: "%-16s  %-22s  %-22s  %-22s",
     columns: &[
@@ -180,7 +178,7 @@ const USERS: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-const ACLS: MqadminTableLayout = MqadminTableLayout {
+const ACLS: TableLayout = TableLayout {
     heading_format: "%-16s  %-10s  %-22s  %-20s  %-24s  %-10s",
     row_format: "%-16s  %-10s  %-22s  %-20s  %-24s  %-10s",
     columns: &[
@@ -203,7 +201,7 @@ fn split_list(text: Option<&str>) -> Vec<String> {
         .collect()
 }
 
-fn user_from_options(call: &MqadminCommandContext) -> UserInfo {
+fn user_from_options(call: &CommandContext) -> UserInfo {
     let text = |name: &str| call.get(name).map(str::to_owned);
     UserInfo {
         username: call.require("username").to_owned(),
@@ -213,7 +211,7 @@ fn user_from_options(call: &MqadminCommandContext) -> UserInfo {
     }
 }
 
-async fn create_user(call: MqadminCommandContext) -> Result<()> {
+async fn create_user(call: CommandContext) -> Result<()> {
     for broker in brokers(&call).await? {
         call.admin
             .create_user(&broker, &user_from_options(&call))
@@ -223,7 +221,7 @@ async fn create_user(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn update_user(call: MqadminCommandContext) -> Result<()> {
+async fn update_user(call: CommandContext) -> Result<()> {
     let info = UserInfo {
         user_status: call.get("userStatus").map(str::to_owned),
         ..user_from_options(&call)
@@ -238,7 +236,7 @@ async fn update_user(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn delete_user(call: MqadminCommandContext) -> Result<()> {
+async fn delete_user(call: CommandContext) -> Result<()> {
     for broker in brokers(&call).await? {
         call.admin
             .delete_user(&broker, call.require("username"))
@@ -249,16 +247,13 @@ async fn delete_user(call: MqadminCommandContext) -> Result<()> {
 }
 
 /// The address given with `--brokerAddr`, or else that of one master of `--clusterName`.
-async fn one_master(call: &MqadminCommandContext) -> Result<String> {
+async fn one_master(call: &CommandContext) -> Result<String> {
     let mut masters = call.masters("brokerAddr", "clusterName").await?;
     Ok(masters.swap_remove(0))
 }
 
-fn show_users(
-    call: &MqadminCommandContext,
-    users: impl IntoIterator<Item = UserInfo>,
-) -> Result<()> {
-    let mut listing = MqadminTable::new(&USERS);
+fn show_users(call: &CommandContext, users: impl IntoIterator<Item = UserInfo>) -> Result<()> {
+    let mut listing = ResultTable::new(&USERS);
     for user in users {
         listing.row([
             json!(user.username),
@@ -270,20 +265,20 @@ fn show_users(
     call.show(&listing)
 }
 
-async fn get_user(call: MqadminCommandContext) -> Result<()> {
+async fn get_user(call: CommandContext) -> Result<()> {
     let broker = one_master(&call).await?;
     let user = call.admin.user(&broker, call.require("username")).await?;
     show_users(&call, user)
 }
 
-async fn list_users(call: MqadminCommandContext) -> Result<()> {
+async fn list_users(call: CommandContext) -> Result<()> {
     let broker = one_master(&call).await?;
     let filter = call.get("filter").unwrap_or_default();
     let users = call.admin.users(&broker, filter).await?;
     show_users(&call, users)
 }
 
-async fn copy_users(call: MqadminCommandContext) -> Result<()> {
+async fn copy_users(call: CommandContext) -> Result<()> {
     let from = call.require("fromBroker");
     let to = call.require("toBroker");
     let usernames = split_list(call.get("usernames"));
@@ -299,7 +294,7 @@ async fn copy_users(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn grant(call: MqadminCommandContext, verb: &str) -> Result<()> {
+async fn grant(call: CommandContext, verb: &str) -> Result<()> {
     let entry = |resource| PolicyEntryInfo {
         resource,
         actions: split_list(call.get("actions")),
@@ -322,7 +317,7 @@ async fn grant(call: MqadminCommandContext, verb: &str) -> Result<()> {
     Ok(())
 }
 
-async fn revoke(call: MqadminCommandContext) -> Result<()> {
+async fn revoke(call: CommandContext) -> Result<()> {
     for broker in brokers(&call).await? {
         let subject = call.require("subject");
         let resource = call.get("resources");
@@ -332,8 +327,8 @@ async fn revoke(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-fn show_acls(call: &MqadminCommandContext, acls: impl IntoIterator<Item = AclInfo>) -> Result<()> {
-    let mut listing = MqadminTable::new(&ACLS);
+fn show_acls(call: &CommandContext, acls: impl IntoIterator<Item = AclInfo>) -> Result<()> {
+    let mut listing = ResultTable::new(&ACLS);
     for acl in acls {
         for policy in acl.policies {
             for entry in policy.entries {
@@ -356,13 +351,13 @@ fn show_acls(call: &MqadminCommandContext, acls: impl IntoIterator<Item = AclInf
     call.show(&listing)
 }
 
-async fn get_acl(call: MqadminCommandContext) -> Result<()> {
+async fn get_acl(call: CommandContext) -> Result<()> {
     let broker = one_master(&call).await?;
     let acl = call.admin.acl(&broker, call.require("subject")).await?;
     show_acls(&call, acl)
 }
 
-async fn list_acls(call: MqadminCommandContext) -> Result<()> {
+async fn list_acls(call: CommandContext) -> Result<()> {
     let broker = one_master(&call).await?;
     let filter = |name: &str| call.get(name).unwrap_or_default();
     let acls = call
@@ -372,7 +367,7 @@ async fn list_acls(call: MqadminCommandContext) -> Result<()> {
     show_acls(&call, acls)
 }
 
-async fn copy_acls(call: MqadminCommandContext) -> Result<()> {
+async fn copy_acls(call: CommandContext) -> Result<()> {
     let from = call.require("fromBroker");
     let to = call.require("toBroker");
     let subjects = split_list(call.get("subjects"));

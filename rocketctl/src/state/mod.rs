@@ -25,8 +25,8 @@ use operator_core::validate::{BrokerGroupCloseReason, FailoverSettings, Migratio
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use self::network::{LocalClusterLoopbackNetwork, LocalPodAddressAllocator};
-use self::secrets::LocalClusterCredentialPaths;
+use self::network::{LoopbackNetwork, PodAddressAllocator};
+use self::secrets::LocalCredentialPaths;
 
 /// An environment variable that is set for every pod's process, to the supervisor's process id. The
 /// process then exits with its supervisor, and `mqshutdown` does not stop it.
@@ -91,7 +91,7 @@ impl LocalClustersRootDir {
     }
 
     /// The networks of all clusters, running or not.
-    pub(crate) fn networks(&self) -> Result<BTreeSet<LocalClusterLoopbackNetwork>> {
+    pub(crate) fn networks(&self) -> Result<BTreeSet<LoopbackNetwork>> {
         let mut networks = BTreeSet::new();
         for cluster in self.clusters()? {
             let addresses = cluster.addresses().with_context(|| {
@@ -131,7 +131,7 @@ pub(crate) struct LocalClusterDir {
 }
 
 /// The file lock that the supervisor of a cluster holds while it runs.
-pub(crate) struct LocalSupervisorFileLock(
+pub(crate) struct SupervisorLock(
     #[expect(dead_code, reason = "the lock lasts as long as the file is open")] File,
 );
 
@@ -154,7 +154,7 @@ impl LocalClusterDir {
     }
 
     /// Takes the supervisor's lock. Returns `None` if another process holds it.
-    pub(crate) fn lock(&self) -> Result<Option<LocalSupervisorFileLock>> {
+    pub(crate) fn lock(&self) -> Result<Option<SupervisorLock>> {
         let path = self.path.join("lock");
         let file = File::options()
             .create(true)
@@ -163,7 +163,7 @@ impl LocalClusterDir {
             .open(&path)
             .with_context(|| format!("cannot open {}", path.display()))?;
         match file.try_lock() {
-            Ok(()) => Ok(Some(LocalSupervisorFileLock(file))),
+            Ok(()) => Ok(Some(SupervisorLock(file))),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(e)) => {
                 Err(e).with_context(|| format!("cannot lock {}", path.display()))
@@ -215,7 +215,7 @@ impl LocalClusterDir {
         self.replace("migration.json", &serde_json::to_vec(&migration)?)
     }
 
-    pub(crate) fn addresses(&self) -> Result<Option<LocalPodAddressAllocator>> {
+    pub(crate) fn addresses(&self) -> Result<Option<PodAddressAllocator>> {
         self.read_json("addresses.json")
     }
 
@@ -230,7 +230,7 @@ impl LocalClusterDir {
         }
     }
 
-    pub(crate) fn write_addresses(&self, addresses: &LocalPodAddressAllocator) -> Result<()> {
+    pub(crate) fn write_addresses(&self, addresses: &PodAddressAllocator) -> Result<()> {
         self.replace("addresses.json", &serde_json::to_vec_pretty(addresses)?)
     }
 
@@ -342,8 +342,8 @@ pub(crate) struct LocalClusterState {
     pub(crate) scale_in: Option<String>,
     pub(crate) name_servers: Vec<String>,
     /// The credentials with which commands reach the servers, if the cluster has users or TLS.
-    #[serde(default, skip_serializing_if = "LocalClusterCredentialPaths::is_open")]
-    pub(crate) access: LocalClusterCredentialPaths,
+    #[serde(default, skip_serializing_if = "LocalCredentialPaths::is_open")]
+    pub(crate) access: LocalCredentialPaths,
     #[serde(rename = "data")]
     pub(crate) data_dir: PathBuf,
     pub(crate) pods: Vec<LocalPodState>,
@@ -364,7 +364,7 @@ impl LocalClusterState {
 pub(crate) fn access_to(
     root: &LocalClustersRootDir,
     servers: &str,
-) -> Result<Option<LocalClusterCredentialPaths>> {
+) -> Result<Option<LocalCredentialPaths>> {
     let access = running_with(root, servers)?.map(|state| state.access);
     Ok(access.filter(|access| !access.is_open()))
 }
@@ -465,7 +465,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lock_tells_who_lives() {
+    fn the_lock_shows_whether_the_supervisor_is_running() {
         let root = LocalClustersRootDir(tempfile::tempdir().unwrap().keep());
         let directory = root.cluster("default", "demo");
         assert!(!directory.is_running());
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_means_the_only_cluster_or_the_named_one() {
+    fn a_command_selects_the_only_cluster_or_the_named_one() {
         let root = LocalClustersRootDir(PathBuf::from("/x"));
         let a = root.cluster("default", "a");
         let b = root.cluster("shop", "b");

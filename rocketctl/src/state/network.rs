@@ -27,7 +27,7 @@ const PORTS_PER_POD: u16 = 10;
 /// The network of a cluster. It is stored on disk, because message ids contain addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
-pub(crate) enum LocalClusterLoopbackNetwork {
+pub(crate) enum LoopbackNetwork {
     /// 127.second.third.0/24.
     Own { second: u8, third: u8 },
     /// 127.0.0.1, with the block of ports that begins at `first_port`.
@@ -38,14 +38,14 @@ pub(crate) enum LocalClusterLoopbackNetwork {
 /// ports, and never changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct LocalPodAddressAllocator {
-    pub(crate) network: LocalClusterLoopbackNetwork,
+pub(crate) struct PodAddressAllocator {
+    pub(crate) network: LoopbackNetwork,
     #[serde(rename = "places")]
     pub(crate) network_slots: BTreeMap<String, u8>,
 }
 
-impl LocalPodAddressAllocator {
-    pub(crate) fn new(network: LocalClusterLoopbackNetwork) -> Self {
+impl PodAddressAllocator {
+    pub(crate) fn new(network: LoopbackNetwork) -> Self {
         Self {
             network,
             network_slots: BTreeMap::new(),
@@ -59,8 +59,8 @@ impl LocalPodAddressAllocator {
         }
 
         let last_slot = match self.network {
-            LocalClusterLoopbackNetwork::Own { .. } => LAST_HOST,
-            LocalClusterLoopbackNetwork::Shared { .. } => (PORTS_PER_CLUSTER / PORTS_PER_POD) as u8,
+            LoopbackNetwork::Own { .. } => LAST_HOST,
+            LoopbackNetwork::Shared { .. } => (PORTS_PER_CLUSTER / PORTS_PER_POD) as u8,
         };
         let used_slots: BTreeSet<u8> = self.network_slots.values().copied().collect();
         let Some(free_slot) = (first..=last_slot).find(|slot| !used_slots.contains(slot)) else {
@@ -73,18 +73,18 @@ impl LocalPodAddressAllocator {
 
     pub(crate) fn ip(&self, slot: u8) -> IpAddr {
         match self.network {
-            LocalClusterLoopbackNetwork::Own { second, third } => {
+            LoopbackNetwork::Own { second, third } => {
                 Ipv4Addr::new(127, second, third, slot).into()
             }
-            LocalClusterLoopbackNetwork::Shared { .. } => Ipv4Addr::LOCALHOST.into(),
+            LoopbackNetwork::Shared { .. } => Ipv4Addr::LOCALHOST.into(),
         }
     }
 
     /// The port on which a pod really listens, for the `index`th port of its container.
     pub(crate) fn port(&self, slot: u8, index: usize, standard_port: u16) -> u16 {
         match self.network {
-            LocalClusterLoopbackNetwork::Own { .. } => standard_port,
-            LocalClusterLoopbackNetwork::Shared { first_port } => {
+            LoopbackNetwork::Own { .. } => standard_port,
+            LoopbackNetwork::Shared { first_port } => {
                 first_port + u16::from(slot - 1) * PORTS_PER_POD + u16::try_from(index).unwrap_or(0)
             }
         }
@@ -102,11 +102,11 @@ pub(crate) fn has_loopback_range() -> bool {
 /// result of [`has_loopback_range`].
 pub(crate) fn choose(
     seed: &str,
-    used_networks: &BTreeSet<LocalClusterLoopbackNetwork>,
+    used_networks: &BTreeSet<LoopbackNetwork>,
     has_many_addresses: bool,
     can_bind: impl Fn(SocketAddr) -> bool,
-) -> Result<LocalClusterLoopbackNetwork> {
-    let is_available = |network: &LocalClusterLoopbackNetwork| {
+) -> Result<LoopbackNetwork> {
+    let is_available = |network: &LoopbackNetwork| {
         !used_networks.contains(network) && probe_addresses(*network).into_iter().all(&can_bind)
     };
 
@@ -118,7 +118,7 @@ pub(crate) fn choose(
     // address (for example a RocketMQ that is already running).
     let shared_network = (FIRST_PORT..u16::MAX - PORTS_PER_CLUSTER)
         .step_by(usize::from(PORTS_PER_CLUSTER))
-        .map(|first_port| LocalClusterLoopbackNetwork::Shared { first_port })
+        .map(|first_port| LoopbackNetwork::Shared { first_port })
         .find(is_available);
     match shared_network {
         Some(network) => Ok(network),
@@ -127,7 +127,7 @@ pub(crate) fn choose(
 }
 
 /// All usable /24 networks, beginning with one that depends only on `seed`.
-fn own_networks(seed: &str) -> impl Iterator<Item = LocalClusterLoopbackNetwork> {
+fn own_networks(seed: &str) -> impl Iterator<Item = LoopbackNetwork> {
     // 127.0 is used by many programs, and 127.255 contains the broadcast address.
     const NETWORK_COUNT: u32 = 254 * 256;
 
@@ -137,7 +137,7 @@ fn own_networks(seed: &str) -> impl Iterator<Item = LocalClusterLoopbackNetwork>
     });
     (0..NETWORK_COUNT).map(move |step| {
         let index = hash.wrapping_add(step) % NETWORK_COUNT;
-        LocalClusterLoopbackNetwork::Own {
+        LoopbackNetwork::Own {
             second: (1 + index / 256) as u8,
             third: (index % 256) as u8,
         }
@@ -146,11 +146,11 @@ fn own_networks(seed: &str) -> impl Iterator<Item = LocalClusterLoopbackNetwork>
 
 /// The addresses that must be free for a network to be chosen: those of its first name server and
 /// its first broker.
-fn probe_addresses(network: LocalClusterLoopbackNetwork) -> Vec<SocketAddr> {
-    let allocator = LocalPodAddressAllocator::new(network);
+fn probe_addresses(network: LoopbackNetwork) -> Vec<SocketAddr> {
+    let allocator = PodAddressAllocator::new(network);
     let address = |slot: u8, port: u16| SocketAddr::new(allocator.ip(slot), port);
     match network {
-        LocalClusterLoopbackNetwork::Own { .. } => {
+        LoopbackNetwork::Own { .. } => {
             let mut addresses = vec![
                 address(FIRST_NAME_SERVER, 9876),
                 address(FIRST_NAME_SERVER, 9877),
@@ -158,7 +158,7 @@ fn probe_addresses(network: LocalClusterLoopbackNetwork) -> Vec<SocketAddr> {
             addresses.extend(BROKER_PORTS.map(|port| address(FIRST_BROKER, port)));
             addresses
         }
-        LocalClusterLoopbackNetwork::Shared { first_port } => vec![
+        LoopbackNetwork::Shared { first_port } => vec![
             address(FIRST_NAME_SERVER, first_port),
             address(FIRST_BROKER, first_port + 100),
         ],
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn networks_are_stable_and_keep_apart() {
+    fn networks_are_stable_and_do_not_overlap() {
         let first = choose("default/demo", &BTreeSet::new(), true, |_| true).unwrap();
         assert_eq!(
             first,
@@ -182,7 +182,7 @@ mod tests {
         );
         let second = choose("default/demo", &BTreeSet::from([first]), true, |_| true).unwrap();
         assert_ne!(first, second);
-        let LocalClusterLoopbackNetwork::Own { second: octet, .. } = first else {
+        let LoopbackNetwork::Own { second: octet, .. } = first else {
             panic!("{first:?}")
         };
         assert!((1..=254).contains(&octet));
@@ -197,20 +197,17 @@ mod tests {
             r#"{"network":{"own":{"second":1,"third":2}},"places":{"demo-broker-0-0":3}}"#,
             r#"{"network":{"shared":{"firstPort":20000}},"places":{}}"#,
         ] {
-            let addresses: LocalPodAddressAllocator = serde_json::from_str(stored).unwrap();
+            let addresses: PodAddressAllocator = serde_json::from_str(stored).unwrap();
             assert_eq!(serde_json::to_string(&addresses).unwrap(), stored);
         }
     }
 
     #[test]
     fn a_single_address_is_shared_by_ports() {
-        let taken = BTreeSet::from([LocalClusterLoopbackNetwork::Shared { first_port: 20_000 }]);
+        let taken = BTreeSet::from([LoopbackNetwork::Shared { first_port: 20_000 }]);
         let network = choose("x", &taken, false, |a| a.port() != 21_000).unwrap();
-        assert_eq!(
-            network,
-            LocalClusterLoopbackNetwork::Shared { first_port: 22_000 }
-        );
-        let addresses = LocalPodAddressAllocator::new(network);
+        assert_eq!(network, LoopbackNetwork::Shared { first_port: 22_000 });
+        let addresses = PodAddressAllocator::new(network);
         assert_eq!(addresses.ip(3), IpAddr::from(Ipv4Addr::LOCALHOST));
         assert_eq!(addresses.port(1, 0, 9876), 22_000);
         assert_eq!(addresses.port(3, 2, 10_912), 22_022);
@@ -219,15 +216,12 @@ mod tests {
     #[test]
     fn a_standard_port_taken_at_every_address_leads_to_ports_of_our_own() {
         let network = choose("x", &BTreeSet::new(), true, |a| a.port() != 9876).unwrap();
-        assert_eq!(
-            network,
-            LocalClusterLoopbackNetwork::Shared { first_port: 20_000 }
-        );
+        assert_eq!(network, LoopbackNetwork::Shared { first_port: 20_000 });
     }
 
     #[test]
-    fn a_pod_keeps_its_place() {
-        let mut addresses = LocalPodAddressAllocator::new(LocalClusterLoopbackNetwork::Own {
+    fn a_pod_keeps_its_slot() {
+        let mut addresses = PodAddressAllocator::new(LoopbackNetwork::Own {
             second: 9,
             third: 8,
         });

@@ -328,7 +328,7 @@ pub(crate) fn removed_users(
 /// Where this program finds the credentials and certificates for a cluster with users or TLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct LocalClusterCredentialPaths {
+pub(crate) struct LocalCredentialPaths {
     /// The directory with the credentials that brokers and tools use.
     #[serde(rename = "user", default, skip_serializing_if = "Option::is_none")]
     internal_user_dir: Option<PathBuf>,
@@ -347,7 +347,7 @@ pub(crate) struct LocalClusterCredentialPaths {
     verifies_servers: bool,
 }
 
-impl LocalClusterCredentialPaths {
+impl LocalCredentialPaths {
     pub(crate) fn new(cluster_directory: &Path, name: &str, settings: &SecuritySettings) -> Self {
         let dir_of = |secret: String| secret_dir(cluster_directory, &secret);
         let internal_user_dir = settings
@@ -428,7 +428,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_of_the_file_has_text_in_both_forms_and_no_path() {
+    fn manifest_secrets_accept_both_encodings_and_reject_paths() {
         let read = |name: &str| {
             let data = json!({"username": "bWU="});
             parse_secret(

@@ -119,7 +119,7 @@ impl TwoBrokers {
 const UNREACHABLE: &str = "127.0.0.1:1";
 
 #[test]
-fn topic_create_keeps_what_is_not_given_on_each_broker() {
+fn topic_create_keeps_unspecified_settings_on_each_broker() {
     let c = TwoBrokers::start(BrokerRole::AsyncMaster);
     c.ok("mqadmin updateTopic -b $A -t big -r 16 -w 12 -o true -u true -a +message.type=DELAY");
     c.ok("mqadmin updateTopic -b $B -t big -r 10 -w 10 -p 7 -o true");
@@ -271,7 +271,7 @@ fn user_create_keeps_the_permissions_of_an_existing_user() {
 }
 
 #[test]
-fn without_a_terminal_hiding_needs_yes_and_deleting_does_not() {
+fn without_a_terminal_hiding_messages_needs_the_yes_flag_but_deleting_does_not() {
     let c = TwoBrokers::start(BrokerRole::AsyncMaster);
     c.create_topic("orders");
     c.ok("mqadmin updateSubGroup -c DefaultCluster -g idle");
@@ -349,7 +349,7 @@ fn on_terminal(f: &LocalClusterFixture, args: &[&str], typed: &str) -> (Option<i
 
 #[test]
 #[cfg(target_os = "linux")]
-fn on_a_terminal_hiding_and_deleting_ask_first() {
+fn on_a_terminal_hiding_and_deleting_messages_ask_for_confirmation() {
     let c = TwoBrokers::start(BrokerRole::AsyncMaster);
     let ask = |line: &str, typed| c.with_args(line, |args| on_terminal(&c.fixture, args, typed));
     c.create_topic("orders");
@@ -381,7 +381,7 @@ fn on_a_terminal_hiding_and_deleting_ask_first() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn on_a_terminal_data_and_backups_are_deleted_after_a_question() {
+fn on_a_terminal_deleting_data_and_backups_asks_for_confirmation() {
     let f = LocalClusterFixture::new();
     f.up(&f.file("{mode: single-master}"), &[]);
     let store = f.data().join("default/demo");
@@ -521,7 +521,7 @@ fn a_change_fails_if_a_group_has_only_its_slave() {
 }
 
 #[test]
-fn a_send_that_is_not_acknowledged_fails_and_is_not_repeated() {
+fn unacknowledged_send_fails_and_is_not_retried() {
     let c = TwoBrokers::start(BrokerRole::SyncMaster);
     for topic in ["orders", "%DLQ%billing"] {
         c.create_topic(topic);

@@ -62,7 +62,7 @@ fn expect_refusal(f: &LocalClusterFixture, spec: &Value, reason: &str) {
 }
 
 #[test]
-fn the_same_file_brings_back_three_groups_with_their_users() {
+fn same_manifest_restores_three_groups_with_their_users() {
     let f = LocalClusterFixture::new();
     let mut spec = spec("2m-2s-sync", 3);
     spec["nameServer"] = json!({"replicas": 1});
@@ -204,7 +204,7 @@ fn restore_only_if_no_member_has_data(mut spec: Value) {
 }
 
 #[test]
-fn a_broker_does_not_begin_empty_while_the_backups_cannot_be_listed() {
+fn broker_does_not_start_empty_while_backups_cannot_be_listed() {
     let f = LocalClusterFixture::new();
     let store = f.directory.path().join("store");
     let told = f.directory.path();
@@ -234,7 +234,7 @@ fn a_broker_does_not_begin_empty_while_the_backups_cannot_be_listed() {
 }
 
 #[test]
-fn a_damaged_object_fails_the_drill() {
+fn corrupted_backup_object_fails_the_restore_drill() {
     let f = LocalClusterFixture::new();
     let mut spec = spec("single-master", 1);
     first_day(&f, &spec);
@@ -280,7 +280,7 @@ fn a_damaged_object_fails_the_drill() {
 /// The S3 server rejects every request. The test only checks whether the sidecar trusts the server
 /// enough to send one, and with which keys.
 #[tokio::test]
-async fn a_running_sidecar_takes_a_private_ca_and_new_keys() {
+async fn running_sidecar_picks_up_a_private_ca_and_rotated_keys() {
     let f = LocalClusterFixture::new();
     let secret = f.directory.path().join("secret");
     let certificate = tls::certificate();

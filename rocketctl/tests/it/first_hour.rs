@@ -134,7 +134,7 @@ fn the_first_message_page_shows_what_its_commands_print() {
 }
 
 #[test]
-fn files_without_a_cluster_are_applied_to_the_one_that_runs() {
+fn manifests_without_a_cluster_are_applied_to_the_running_cluster() {
     let f = LocalClusterFixture::new();
     let topics = example("topics");
     let refusal = f.fails(1, &["up", "-f", &topics]);
@@ -178,7 +178,7 @@ fn files_without_a_cluster_are_applied_to_the_one_that_runs() {
 }
 
 #[test]
-fn a_broker_has_one_name_and_an_election_is_no_warning() {
+fn commands_name_brokers_consistently_and_do_not_warn_about_an_election() {
     let _permit = harness::group_permit_blocking();
     let f = LocalClusterFixture::new();
     f.up(&f.file(&dledger("nameServer: {replicas: 1}", 3)), &[]);
@@ -223,7 +223,7 @@ fn a_broker_has_one_name_and_an_election_is_no_warning() {
 }
 
 #[test]
-fn a_broker_that_is_away_is_named_as_the_reason() {
+fn errors_name_the_unavailable_broker() {
     let f = LocalClusterFixture::new();
     f.up(&f.file("{mode: single-master}"), &[]);
     let broker = f.pod("demo-broker-0-0");

@@ -200,7 +200,7 @@ fn a_dledger_group_transfers_its_leadership_on_request() {
 }
 
 #[test]
-fn fixed_roles_are_refused_with_the_remedy() {
+fn promotion_with_fixed_roles_is_rejected_with_a_remedy() {
     let _permit = harness::group_permit_blocking();
     let f = LocalClusterFixture::new();
     let spec = json!({"mode": "single-master", "nameServer": {"replicas": 1}});

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_setting_that_ends_the_start_is_rolled_back_and_a_good_one_passes_the_send_check() {
+fn setting_that_breaks_startup_is_rolled_back_and_a_good_one_passes_the_send_check() {
     let f = LocalClusterFixture::new();
     let file = |flush: &str, env: &str| {
         f.file(&format!(

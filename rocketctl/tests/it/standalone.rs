@@ -101,7 +101,7 @@ fn saved(f: &LocalClusterFixture, file: &str) -> Value {
 }
 
 #[test]
-fn standalone_serves_through_ports_that_it_does_not_know_and_keeps_its_messages() {
+fn standalone_serves_through_mapped_ports_and_keeps_its_messages() {
     let f = LocalClusterFixture::new();
     let runtime = Runtime::new().unwrap();
     let ports = [(); 4].map(|()| free_port());
@@ -144,7 +144,7 @@ fn standalone_serves_through_ports_that_it_does_not_know_and_keeps_its_messages(
 }
 
 #[test]
-fn a_restart_of_standalone_keeps_the_settings_that_it_is_not_given() {
+fn restarted_standalone_keeps_unspecified_settings() {
     let f = LocalClusterFixture::new();
     let ports = [(); 4].map(|()| free_port());
     let names = format!("127.0.0.1:{}", ports[0]);
@@ -174,7 +174,7 @@ fn a_restart_of_standalone_keeps_the_settings_that_it_is_not_given() {
 }
 
 #[test]
-fn standalone_ends_instead_of_being_ready_without_a_topic() {
+fn standalone_exits_if_it_cannot_create_a_topic() {
     let f = LocalClusterFixture::new();
     let mut server = standalone(&f, [(); 4].map(|()| free_port()), "-t orders:UNKNOWN");
     let status = eventually_blocking("the end", || server.child.try_wait().unwrap());
@@ -233,7 +233,7 @@ fn the_commands_for_upstreams_image_run() {
 }
 
 #[test]
-fn outside_of_the_image_only_this_computer_reaches_standalone() {
+fn standalone_listens_only_on_loopback_outside_the_image() {
     let f = LocalClusterFixture::new();
     let ports = [(); 4].map(|()| free_port());
     let server = standalone(&f, ports, "-t orders");

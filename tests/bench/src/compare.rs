@@ -301,7 +301,7 @@ pub(super) struct ComparedBenchMetric {
     /// The minimum ratio that meets the target, if there is a target.
     bar: Option<f64>,
     /// For a delivery latency, the offered rate in sends a second, and the percentile.
-    delivery_rate_and_percentile: Option<(u32, u8)>,
+    delivery_chart_point: Option<(u32, u8)>,
 }
 
 impl ComparedBenchMetric {
@@ -312,7 +312,7 @@ impl ComparedBenchMetric {
             value: |r| r.messages_per_second,
             more_is_better: true,
             bar: Some(bar),
-            delivery_rate_and_percentile: None,
+            delivery_chart_point: None,
         }
     }
 
@@ -323,7 +323,7 @@ impl ComparedBenchMetric {
             value: |r| r.broker_cpu_us_per_message.unwrap_or(f64::NAN),
             more_is_better: false,
             bar: Some(bar),
-            delivery_rate_and_percentile: None,
+            delivery_chart_point: None,
         }
     }
 
@@ -334,7 +334,7 @@ impl ComparedBenchMetric {
             value: |r| r.p50_ms,
             more_is_better: false,
             bar: None,
-            delivery_rate_and_percentile: None,
+            delivery_chart_point: None,
         }
     }
 
@@ -351,13 +351,13 @@ impl ComparedBenchMetric {
                 what: "p50 until delivery",
                 value: |r| r.delivery_p50_ms.unwrap_or(f64::NAN),
                 bar: p50_bar,
-                delivery_rate_and_percentile: Some((rate, 50)),
+                delivery_chart_point: Some((rate, 50)),
                 ..Self::p50()
             },
             ComparedBenchMetric {
                 what: "p99 until delivery",
                 value: |r| r.delivery_p99_ms.unwrap_or(f64::NAN),
-                delivery_rate_and_percentile: Some((rate, 99)),
+                delivery_chart_point: Some((rate, 99)),
                 ..Self::p50()
             },
         ]
@@ -872,7 +872,7 @@ impl ComparedBenchMetric {
                 }),
             delivery: upstream_warm
                 .filter(|warm| *warm)
-                .and(self.delivery_rate_and_percentile)
+                .and(self.delivery_chart_point)
                 .map(|(rate, percentile)| DeliveryTime {
                     rate,
                     percentile,

@@ -313,7 +313,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_waiting_queue_is_a_gap_and_earlier_gaps_are_not() {
+    fn gaps_include_a_single_stalled_queue_but_not_earlier_outages() {
         let begin = Instant::now();
         let at = |second| begin + Duration::from_secs(second);
         let history = [

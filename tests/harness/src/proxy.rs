@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_orders_everything_passes() {
+    async fn without_faults_all_data_is_forwarded() {
         let (proxy, mut stream) = echo().await;
         let text = vec![7; 100_000];
         let (mut read, mut write) = stream.split();
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_delay_holds_up_each_byte_but_not_the_next_one_behind_it() {
+    async fn delay_applies_to_each_byte_but_does_not_accumulate() {
         let delay = Duration::from_secs(60);
         let (_faults, receiver) = watch::channel(FaultConfig {
             to_server: NetworkFaults {
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_throttle_lets_through_what_it_is_told() {
+    async fn throttle_limits_the_rate() {
         let (proxy, mut stream) = echo().await;
         proxy.set(
             Direction::ToClient,
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_held_arrives_when_it_is_healed() {
+    async fn held_data_arrives_after_healing() {
         let (proxy, mut stream) = echo().await;
         round_trip(&mut stream, b"before").await.unwrap();
         proxy.set(
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_is_torn_at_the_byte_or_dropped_at_once() {
+    async fn connection_is_cut_at_the_configured_byte_or_dropped_on_request() {
         let (proxy, mut stream) = echo().await;
         proxy.set(
             Direction::ToClient,
@@ -466,7 +466,7 @@ mod tests {
     /// The bytes after the cut are lost, so no further data may follow, even if the fault is
     /// removed during the cut.
     #[tokio::test]
-    async fn a_torn_stream_does_not_go_on_when_it_heals() {
+    async fn cut_stream_does_not_resume_after_healing() {
         let (proxy, mut stream) = echo().await;
         proxy.set(
             Direction::ToClient,

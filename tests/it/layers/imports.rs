@@ -426,7 +426,7 @@ fn a_parent_and_its_child_form_a_cycle_only_through_a_third_file() {
 }
 
 #[test]
-fn cycles_are_one_component_only_if_they_lead_to_each_other() {
+fn cycles_form_one_component_only_if_mutually_reachable() {
     for (last, expected) in [("", "a b"), ("c", "a b, c d"), ("b", "a b c d")] {
         let root = [("a", "b"), ("b", "a, c"), ("c", "d"), ("d", last)]
             .map(|(name, used)| format!("mod {name} {{ use crate::{{{used}}}; }}"));

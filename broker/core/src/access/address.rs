@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_forms_of_upstream() {
+    fn whitelists_accept_the_address_patterns_of_upstream() {
         for (text, inside, outside) in [
             ("", "", "10.0.0.1 ::1"),
             ("*", "10.0.0.1 ::1", ""),

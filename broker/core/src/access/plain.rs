@@ -799,7 +799,7 @@ mod tests {
     }
 
     #[test]
-    fn decisions_are_those_of_upstream() {
+    fn access_decisions_match_upstream() {
         let mut accounts = PlainAclAccountTable::default();
         accounts.add(Path::new("plain_acl.yml"), ORIGINAL).unwrap();
         for (from, user, signed, wanted, expected) in [
@@ -905,7 +905,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_used_names_its_line_and_no_secret() {
+    fn an_invalid_file_is_reported_with_its_line_and_without_secrets() {
         for (text, expected) in [
             (
                 "accounts:\n  - accessKey: short\n    secretKey: 12345678\n",
@@ -950,7 +950,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_read_in_the_order_of_upstream_and_again_when_they_change() {
+    fn files_are_loaded_in_upstream_order_and_reloaded_on_change() {
         let directory = tempfile::tempdir().unwrap();
         let put = |name: &str, text: &str| {
             let path = directory.path().join(name);

@@ -749,7 +749,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_specific_entry_decides_and_denying_before_allowing() {
+    fn the_most_specific_entry_wins_and_deny_wins_over_allow() {
         let publish = AclActionSet::PUB;
         let subscribe = AclActionSet::SUB;
         for (permissions, name, actions, expected) in [
@@ -831,7 +831,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_permissions_are_refused_with_a_sentence() {
+    fn invalid_permissions_are_rejected_with_an_explanation() {
         for (permission, expected) in [
             (
                 "topics:a Pub Allow",

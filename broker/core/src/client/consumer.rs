@@ -696,7 +696,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn members_are_told_about_joins_and_changed_topics_only() {
+    fn members_are_notified_only_of_joins_and_changed_topics() {
         let consumers = ConsumerManager::default();
         assert!(
             consumers
@@ -736,7 +736,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_subscription_counts_for_as_long_as_its_group_has_it() {
+    fn a_subscription_reserves_memory_as_long_as_its_group_has_it() {
         let consumers = ConsumerManager::default();
         let pool = &consumers.subscription_memory;
         let long = "t".repeat(10_000);
@@ -787,7 +787,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_a_client_says_later_counts_whatever_its_clock_says() {
+    fn a_clients_later_subscription_wins_regardless_of_its_clock() {
         let consumers = ConsumerManager::default();
         let expression = || {
             let group = consumers.group("G").unwrap();
@@ -822,7 +822,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_closed_connection_or_silence_removes_the_member_and_the_last_one_the_group() {
+    fn closed_and_expired_members_and_empty_groups_are_removed() {
         let consumers = ConsumerManager::default();
         consumers.register(&data(&[("T", "*", 1)]), client(1, "c1", 0));
         consumers.register(&data(&[("T", "*", 1)]), client(2, "c2", 60_000));

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_counts_until_it_is_answered_and_some_time_has_passed() {
+    fn forwarding_is_idle_only_some_time_after_all_requests_are_answered() {
         let state = RequestForwardingState::default();
         let start = Instant::now();
         let is_idle = |after| state.is_idle(Duration::from_secs(2), start + after);

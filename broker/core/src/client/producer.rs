@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_producer_leaves_by_unregister_close_or_silence() {
+    fn a_producer_is_removed_on_unregister_close_or_heartbeat_timeout() {
         let producers = ProducerManager::default();
         producers.register("A", client(1, "p1", 0));
         producers.register("B", client(1, "p1", 0));

@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_table_renews_locks_and_takes_new_ones_when_others_have_ended() {
+    fn a_full_table_renews_locks_and_grants_new_ones_once_there_is_room() {
         let locks = RebalanceLockManager {
             memory: MemoryPool::new(10 * (LOCK_BYTES + "Gc1Tb".len())),
             ..RebalanceLockManager::default()
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_master_has_the_locks_that_were_logged_and_counts_their_time_anew() {
+    fn a_new_master_restores_logged_locks_and_renews_them() {
         let (master, next) = <(RebalanceLockManager, RebalanceLockManager)>::default();
         master.try_lock_batch("G", &[queue(0)], "c1", ms(0));
         assert_eq!(master.unconfirmed_grants(), None, "fixed roles");
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn renewal_extends_the_lease_and_the_sweep_forgets_the_rest() {
+    fn renewal_extends_a_lock_and_the_sweep_removes_expired_ones() {
         let locks = RebalanceLockManager::default();
         locks.try_lock_batch("G", &[queue(0)], "c1", ms(0));
         locks.try_lock_batch("G", &[queue(0)], "c1", ms(50_000));

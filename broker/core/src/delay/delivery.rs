@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use admin::AdminError;
 use protocol::message::{MessageRecordView, property, remove_property, set_property};
-use store::{AppendPriorityOnFullDisk, ConsumeQueue, MessageStore, PutError, PutMessage};
+use store::{AppendPriority, ConsumeQueue, MessageStore, PutError, PutMessage};
 
 use crate::metadata::topic::{TRANS_HALF_TOPIC, TopicConfigManager, validate_name};
 use crate::node::stats::BrokerStatsManager;
-use crate::state_log::{DelayLevelAndTimerProgress, StateLog};
+use crate::state_log::{DelayProgress, StateLog};
 use crate::stored_message::{copy_of, text_property};
 
 /// The maximum number of messages read and delivered in one batch.
@@ -248,20 +248,20 @@ impl DueMessageDeliverer {
 
     /// The append priority of the batch that starts with `first`. On a full disk, a batch may use
     /// the whole reserve only if it helps to free the oldest segment.
-    fn priority(&self, first: &DueDelayedMessage<'_>) -> AppendPriorityOnFullDisk {
+    fn priority(&self, first: &DueDelayedMessage<'_>) -> AppendPriority {
         let oldest_end = self.store.min_phy_offset() + self.store.segment_size();
         let is_in_oldest_segment = first.record.physical_offset.unsigned_abs() < oldest_end;
         if is_in_oldest_segment
             || self.retention_wait_end_phy_offset.load(Ordering::Relaxed) == oldest_end
         {
-            AppendPriorityOnFullDisk::Essential
+            AppendPriority::Essential
         } else {
-            AppendPriorityOnFullDisk::FollowUp
+            AppendPriority::FollowUp
         }
     }
 
     /// Records progress that was not written to the log together with a delivery.
-    pub(super) fn note_progress(&self, progress: &DelayLevelAndTimerProgress) {
+    pub(super) fn note_progress(&self, progress: &DelayProgress) {
         self.state_log.note_progress(progress);
     }
 
@@ -330,7 +330,7 @@ impl DueMessageDeliverer {
     pub(super) fn deliver(
         &self,
         messages: &[DueDelayedMessage<'_>],
-        progress: &DelayLevelAndTimerProgress,
+        progress: &DelayProgress,
         target: &DueMessageDestination,
     ) -> Result<u64, DueMessageDeliveryError> {
         match target {
@@ -371,7 +371,7 @@ impl DueMessageDeliverer {
     pub(super) fn store(
         &self,
         messages: &[DueDelayedMessage<'_>],
-        progress: Option<&DelayLevelAndTimerProgress>,
+        progress: Option<&DelayProgress>,
     ) -> Result<u64, DueMessageDeliveryError> {
         match self.append(messages, progress) {
             Err(DueMessageDeliveryError::Unusable(_)) => {}
@@ -402,7 +402,7 @@ impl DueMessageDeliverer {
     fn append(
         &self,
         messages: &[DueDelayedMessage<'_>],
-        progress: Option<&DelayLevelAndTimerProgress>,
+        progress: Option<&DelayProgress>,
     ) -> Result<u64, DueMessageDeliveryError> {
         if messages.is_empty() {
             return Ok(0);

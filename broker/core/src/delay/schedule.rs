@@ -27,7 +27,7 @@ use protocol::body::{DataVersion, DelayOffsetSerializeWrapper};
 use protocol::json;
 use protocol::message::{MAX_PROPERTIES, MessageRecordView};
 use runtime::sync::Mutex;
-use store::{AppendPriorityOnFullDisk, Clock, DispatchedMessage, MessageStore, ReadError};
+use store::{AppendPriority, Clock, DispatchedMessage, MessageStore, ReadError};
 
 use super::delivery::{
     BATCH_MESSAGES, DueMessageDeliverer, DueMessageDeliveryError, DueMessageDestination, batch_len,
@@ -38,7 +38,7 @@ use crate::config_file::ConfigFileWriter;
 use crate::metadata::offset::push_integer_map;
 use crate::metadata::topic::SCHEDULE_TOPIC;
 use crate::service::{CLOCK_CHECK_INTERVAL, Service, ServiceNextStepSchedule, ServiceWakeupSignal};
-use crate::state_log::DelayLevelAndTimerProgress;
+use crate::state_log::DelayProgress;
 
 /// A due time that is too late by at most this much is not treated as a clock rollback, because a
 /// message may be slightly newer than the last clock reading.
@@ -112,12 +112,12 @@ pub struct ScheduleMessageService {
     /// Messages below this log position are converted to timer messages, so that retention can
     /// delete their segment.
     expiring_below_phy_offset: AtomicU64,
-    progress: Mutex<DelayProgress>,
+    progress: Mutex<LevelProgress>,
     signal: Arc<ServiceWakeupSignal>,
 }
 
 #[derive(Debug, Default)]
-struct DelayProgress {
+struct LevelProgress {
     offsets: QueueOffsetsByDelayLevel,
     /// The offsets up to which delivered messages are visible to consumers. In a dledger group,
     /// later deliveries may still be lost.
@@ -214,11 +214,11 @@ impl ScheduleMessageService {
             levels,
             timer_precision_ms: None,
             expiring_below_phy_offset: AtomicU64::new(0),
-            progress: Mutex::new(DelayProgress {
+            progress: Mutex::new(LevelProgress {
                 confirmed_offsets: wrapper.offset_table.clone(),
                 offsets: wrapper.offset_table,
                 version: wrapper.data_version.unwrap_or_default(),
-                ..DelayProgress::default()
+                ..LevelProgress::default()
             }),
             signal: Arc::default(),
         })
@@ -324,7 +324,7 @@ impl ScheduleMessageService {
 
         // Move the messages only if all of them fit. Copying just some would free nothing, and
         // would use up the space that consumers need.
-        let priority = AppendPriorityOnFullDisk::Essential;
+        let priority = AppendPriority::Essential;
         if self.store.check_writable(priority, || bytes).is_ok() {
             self.expiring_below_phy_offset
                 .store(log_end, Ordering::Relaxed);
@@ -369,8 +369,8 @@ impl ScheduleMessageService {
     }
 
     /// The offsets of all levels.
-    pub fn delivery_progress(&self) -> DelayLevelAndTimerProgress {
-        DelayLevelAndTimerProgress::of_levels(self.progress.lock().offsets.clone())
+    pub fn delivery_progress(&self) -> DelayProgress {
+        DelayProgress::of_levels(self.progress.lock().offsets.clone())
     }
 
     /// Replaces the offsets with those from the state log.
@@ -611,7 +611,7 @@ impl ScheduleMessageService {
         }
 
         let next_offset = offset + i64::try_from(batch.len()).unwrap_or(0);
-        let progress = DelayLevelAndTimerProgress::of_levels([(level, next_offset)]);
+        let progress = DelayProgress::of_levels([(level, next_offset)]);
         let log_end = self.deliver(&batch, &progress, target)?;
         self.advance(level, next_offset, log_end, generation);
 
@@ -738,7 +738,7 @@ impl ScheduleMessageService {
     fn deliver(
         &self,
         messages: &[DelayedMessageRef],
-        progress: &DelayLevelAndTimerProgress,
+        progress: &DelayProgress,
         target: &DueMessageDestination,
     ) -> Result<u64, DueMessageDeliveryError> {
         let mut bytes = Vec::new();
@@ -791,7 +791,7 @@ impl ScheduleMessageService {
     }
 }
 
-impl DelayProgress {
+impl LevelProgress {
     /// Confirms the deliveries that end at or before the log position `confirm`.
     fn mark_visible(&mut self, confirm: u64) {
         while let Some(&(end, level, offset)) = self.unconfirmed_deliveries.front()

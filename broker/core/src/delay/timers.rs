@@ -26,10 +26,10 @@ use protocol::message::{
 };
 use runtime::sync::Mutex;
 use store::{
-    ApacheTimerWheelFiles, AppendPriorityOnFullDisk, Clock, DispatchedMessage, LastShutdown,
-    MessageStore, ReadError, TIMER_DEL_UNIQKEY, TIMER_OUT_MS, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM,
-    TIMER_TOPIC, TimerCheckpoint, TimerDeliveryProgress, TimerHandOver, TimerIndex,
-    TimerIndexEntry, TimerProgressFiles, TimerRecordKind, timer_dir,
+    ApacheTimerWheelFiles, AppendPriority, Clock, DispatchedMessage, LastShutdown, MessageStore,
+    ReadError, TIMER_DEL_UNIQKEY, TIMER_OUT_MS, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM, TIMER_TOPIC,
+    TimerCheckpoint, TimerDeliveryProgress, TimerHandOver, TimerIndex, TimerIndexEntry,
+    TimerProgressFiles, TimerRecordKind, timer_dir,
 };
 
 use super::delivery::{
@@ -37,7 +37,7 @@ use super::delivery::{
     DueMessageDestination, RETRY_AFTER, batch_len,
 };
 use crate::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal};
-use crate::state_log::DelayLevelAndTimerProgress;
+use crate::state_log::DelayProgress;
 
 /// The most by which another member's clock is expected to be ahead.
 const MAX_CLOCK_SKEW_MS: i64 = 10_000;
@@ -1213,7 +1213,7 @@ impl TimerMessageService {
         slot: &DueSlot,
         count: usize,
         now: i64,
-        progress: &DelayLevelAndTimerProgress,
+        progress: &DelayProgress,
         target: &DueMessageDestination,
     ) -> Result<u64, DueMessageDeliveryError> {
         let batch = &slot.entries[slot.delivered_count..][..count];
@@ -1286,7 +1286,7 @@ impl TimerMessageService {
         let bytes = entries.iter().map(|entry| entry.size as usize).sum();
         if let Err(error) = self
             .store
-            .check_writable(AppendPriorityOnFullDisk::Essential, || bytes)
+            .check_writable(AppendPriority::Essential, || bytes)
         {
             // Copying only some messages would free nothing, and would use up the space that
             // consumers need.
@@ -1457,7 +1457,7 @@ impl TimerMessageService {
             precision_ms: self.settings.precision_ms,
             roll_window_slots: self.settings.roll_window_slots,
             timer_log_file_size: self.settings.timer_log_file_bytes,
-            last_record_phy_offset_and_size: location_at(progress.queue_offset - 1)?,
+            last_record_location: location_at(progress.queue_offset - 1)?,
             end_phy_offset: location_at(progress.queue_offset)?
                 .map_or(u64::MAX, |(position, _)| position),
         };
@@ -1615,8 +1615,8 @@ impl TimerWorkerState {
 
     /// Converts `progress` for the state log. The queue offset is raised to the peer's, because
     /// this broker may still be indexing records that the previous master had handled.
-    fn to_log(&self, progress: TimerDeliveryProgress) -> DelayLevelAndTimerProgress {
-        DelayLevelAndTimerProgress::of_timers(TimerDeliveryProgress {
+    fn to_log(&self, progress: TimerDeliveryProgress) -> DelayProgress {
+        DelayProgress::of_timers(TimerDeliveryProgress {
             queue_offset: progress.queue_offset.max(self.peer_progress.queue_offset),
             ..progress
         })

@@ -5,7 +5,7 @@ pub mod sql92;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use memory::{LongPollMemoryReservation, MemoryBudget, SharedLongPollReservation};
+use memory::{LongPollReservation, MemoryBudget, SharedLongPollReservation};
 use protocol::message::{find_property, java_string_hash, property};
 use runtime::sync::RwLock;
 use smallvec::SmallVec;
@@ -88,9 +88,9 @@ impl SubscriptionFilter {
     /// Reserves the filter's memory for a long poll that holds it. Returns `None` if the budget has
     /// no room.
     #[inline]
-    pub fn reserve(&self, budget: &MemoryBudget) -> Option<LongPollMemoryReservation> {
+    pub fn reserve(&self, budget: &MemoryBudget) -> Option<LongPollReservation> {
         match self {
-            Self::All => Some(LongPollMemoryReservation::default()),
+            Self::All => Some(LongPollReservation::default()),
             Self::Tags(hashes) => budget.reserve_for_poll(size_of::<i64>() * hashes.capacity()),
             Self::ManyTags(tags) | Self::ExactTags(tags) => tags.memory.reserve(budget),
             Self::Sql(expression) => expression.memory.reserve(budget),
@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_expression_is_read_once_and_what_is_kept_is_bounded() {
+    fn an_expression_is_parsed_once_and_the_cache_is_bounded() {
         let cache = FilterCache::default();
         let sql = |text: &str| match cache.sql(text) {
             Ok(SubscriptionFilter::Sql(expression)) => Some(expression),
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_counts_with_its_parsed_form() {
+    fn a_filter_reserves_the_memory_of_its_parsed_form() {
         const PARTS: usize = 1_000;
         let cache = FilterCache::default();
         let budget = MemoryBudget::unlimited();

@@ -38,7 +38,7 @@ const NAMES_PER_ROW: usize = 32;
 
 /// Identifies a client of a consumer group that consumes the lite topics of a parent topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LiteParentTopicGroupClientKey<'a> {
+pub struct LiteClientKey<'a> {
     /// The parent topic.
     pub parent_topic: &'a str,
     /// The consumer group.
@@ -47,7 +47,7 @@ pub struct LiteParentTopicGroupClientKey<'a> {
     pub client_id: &'a str,
 }
 
-impl LiteParentTopicGroupClientKey<'_> {
+impl LiteClientKey<'_> {
     /// The pseudo topic name under which the client's pops are suspended. No real topic has such a
     /// name.
     pub fn waiting_name(&self, is_wildcard: bool) -> String {
@@ -67,7 +67,7 @@ fn waiting_name(parent: &str, client: &str) -> String {
 /// The state of a client's subscription to a lite topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-enum LiteTopicSubscriberStatus {
+enum LiteSubscriberStatus {
     Subscribed,
     /// Another client has taken over the lite topic, and the evicted client may not know that yet.
     Evicted,
@@ -77,19 +77,19 @@ enum LiteTopicSubscriberStatus {
 /// A state log row that sets the state of some subscriptions of one client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct LiteSubscriptionStateLogRow {
+pub(crate) struct LiteSubscriptionRow {
     parent: String,
     group: String,
     client: String,
-    state: LiteTopicSubscriberStatus,
+    state: LiteSubscriberStatus,
     lite_topics: Vec<String>,
 }
 
-impl LiteSubscriptionStateLogRow {
+impl LiteSubscriptionRow {
     /// The rows that set the client's subscriptions to the lite topics `names` to `state`.
     fn all(
-        key: LiteParentTopicGroupClientKey<'_>,
-        state: LiteTopicSubscriberStatus,
+        key: LiteClientKey<'_>,
+        state: LiteSubscriberStatus,
         names: impl IntoIterator<Item = impl AsRef<str>>,
     ) -> Vec<Self> {
         let names: Vec<String> = names.into_iter().map(|name| name.as_ref().into()).collect();
@@ -103,8 +103,8 @@ impl LiteSubscriptionStateLogRow {
         names.chunks(NAMES_PER_ROW).map(row).collect()
     }
 
-    fn key(&self) -> LiteParentTopicGroupClientKey<'_> {
-        LiteParentTopicGroupClientKey {
+    fn key(&self) -> LiteClientKey<'_> {
+        LiteClientKey {
             parent_topic: &self.parent,
             group: &self.group,
             client_id: &self.client,
@@ -346,17 +346,17 @@ impl LiteConsumerGroup {
 type LiteGroupsByParentTopic = BTreeMap<Box<str>, BTreeMap<Box<str>, LiteConsumerGroup>>;
 
 #[derive(Debug, Default)]
-struct LiteSubscriptionTableInner {
+struct TableInner {
     groups_by_parent_topic: LiteGroupsByParentTopic,
     client_count: usize,
     subscription_count: usize,
     eviction_count: usize,
     usage_by_user: LiteUsageByUser,
     /// On a master: the changes that are not in the state log yet, oldest first.
-    pending_state_log_rows: Vec<LiteSubscriptionStateLogRow>,
+    pending_state_log_rows: Vec<LiteSubscriptionRow>,
 }
 
-impl LiteSubscriptionTableInner {
+impl TableInner {
     fn group(&self, parent: &str, group: &str) -> Option<&LiteConsumerGroup> {
         self.groups_by_parent_topic.get(parent)?.get(group)
     }
@@ -365,29 +365,24 @@ impl LiteSubscriptionTableInner {
         self.groups_by_parent_topic.get_mut(parent)?.get_mut(group)
     }
 
-    fn client(&self, key: LiteParentTopicGroupClientKey<'_>) -> Option<&LiteClientState> {
+    fn client(&self, key: LiteClientKey<'_>) -> Option<&LiteClientState> {
         self.group(key.parent_topic, key.group)?
             .clients
             .get(key.client_id)
     }
 
-    fn client_mut(
-        &mut self,
-        key: LiteParentTopicGroupClientKey<'_>,
-    ) -> Option<&mut LiteClientState> {
+    fn client_mut(&mut self, key: LiteClientKey<'_>) -> Option<&mut LiteClientState> {
         let group = self.group_mut(key.parent_topic, key.group)?;
         group.clients.get_mut(key.client_id)
     }
 
-    fn all_clients(
-        &self,
-    ) -> impl Iterator<Item = (LiteParentTopicGroupClientKey<'_>, &LiteClientState)> {
+    fn all_clients(&self) -> impl Iterator<Item = (LiteClientKey<'_>, &LiteClientState)> {
         self.groups_by_parent_topic
             .iter()
             .flat_map(|(parent_topic, groups)| {
                 groups.iter().flat_map(move |(group, members)| {
                     members.clients.iter().map(move |(client_id, state)| {
-                        let key = LiteParentTopicGroupClientKey {
+                        let key = LiteClientKey {
                             parent_topic,
                             group,
                             client_id,
@@ -399,7 +394,7 @@ impl LiteSubscriptionTableInner {
     }
 
     /// Adds the client if it is missing.
-    fn insert_client(&mut self, key: LiteParentTopicGroupClientKey<'_>) {
+    fn insert_client(&mut self, key: LiteClientKey<'_>) {
         if self.client(key).is_none() {
             let groups = self
                 .groups_by_parent_topic
@@ -414,7 +409,7 @@ impl LiteSubscriptionTableInner {
     /// Checks that the table already has this client, or has room for it.
     fn check_room(
         &self,
-        key: LiteParentTopicGroupClientKey<'_>,
+        key: LiteClientKey<'_>,
         user: Option<&str>,
     ) -> Result<(), LiteQuotaExceeded> {
         let has_reached_share = |user| {
@@ -434,11 +429,7 @@ impl LiteSubscriptionTableInner {
     }
 
     /// Charges the client and its subscriptions to this user from now on.
-    fn set_user(
-        &mut self,
-        key: LiteParentTopicGroupClientKey<'_>,
-        user: Option<&str>,
-    ) -> Option<()> {
+    fn set_user(&mut self, key: LiteClientKey<'_>, user: Option<&str>) -> Option<()> {
         let user = user?;
         let subscriptions = self.client(key)?.subscribed_topics.len();
         let usage = self.usage_by_user.add_client(user, subscriptions);
@@ -446,7 +437,7 @@ impl LiteSubscriptionTableInner {
         Some(())
     }
 
-    fn remove_client_if_empty(&mut self, key: LiteParentTopicGroupClientKey<'_>) -> Option<()> {
+    fn remove_client_if_empty(&mut self, key: LiteClientKey<'_>) -> Option<()> {
         let groups = self.groups_by_parent_topic.get_mut(key.parent_topic)?;
         let clients = &mut groups.get_mut(key.group)?.clients;
         let client = clients.get(key.client_id)?;
@@ -466,7 +457,7 @@ impl LiteSubscriptionTableInner {
     }
 
     /// Applies a row to the table, adding its client if that is missing.
-    fn apply(&mut self, row: &LiteSubscriptionStateLogRow) -> Option<()> {
+    fn apply(&mut self, row: &LiteSubscriptionRow) -> Option<()> {
         let key = row.key();
         self.insert_client(key);
         let group = self
@@ -483,13 +474,13 @@ impl LiteSubscriptionTableInner {
                 None => name.as_str().into(),
             };
 
-            if row.state == LiteTopicSubscriberStatus::Evicted {
+            if row.state == LiteSubscriberStatus::Evicted {
                 self.eviction_count += usize::from(client.evicted_topics.insert(Arc::clone(&name)));
             } else {
                 self.eviction_count -= usize::from(client.evicted_topics.remove(&name));
             }
 
-            if row.state == LiteTopicSubscriberStatus::Subscribed {
+            if row.state == LiteSubscriberStatus::Subscribed {
                 if client.subscribed_topics.insert(Arc::clone(&name)) {
                     self.subscription_count += 1;
                     client.ready.insert(&name);
@@ -514,7 +505,7 @@ impl LiteSubscriptionTableInner {
     }
 
     /// On a master: applies the rows, and queues them for the state log.
-    fn commit(&mut self, rows: Vec<LiteSubscriptionStateLogRow>) {
+    fn commit(&mut self, rows: Vec<LiteSubscriptionRow>) {
         for row in rows {
             self.apply(&row);
             self.pending_state_log_rows.push(row);
@@ -545,15 +536,14 @@ impl LiteSubscriptionTableInner {
     /// are those of [`LiteSubscriptionTable::change`].
     fn plan(
         &self,
-        key: LiteParentTopicGroupClientKey<'_>,
+        key: LiteClientKey<'_>,
         action: LiteSubscriptionAction,
         names: &BTreeSet<String>,
         rules: LiteSubscriptionRules<'_>,
         is_owner: impl Fn(&str) -> bool,
-    ) -> Result<(Vec<LiteSubscriptionStateLogRow>, LiteSubscriptionOutcome), LiteQuotaExceeded>
-    {
+    ) -> Result<(Vec<LiteSubscriptionRow>, LiteSubscriptionOutcome), LiteQuotaExceeded> {
+        use LiteSubscriberStatus::{Ended, Evicted, Subscribed};
         use LiteSubscriptionAction::{CompleteAdd, PartialAdd};
-        use LiteTopicSubscriberStatus::{Ended, Evicted, Subscribed};
 
         let new_client = LiteClientState::default();
         let client = self.client(key).unwrap_or(&new_client);
@@ -561,7 +551,7 @@ impl LiteSubscriptionTableInner {
         self.check_count(client, names_to_add.map_or(0, BTreeSet::len), rules)?;
 
         let ended_topics = client.topics_ended_by(action, names);
-        let mut rows = LiteSubscriptionStateLogRow::all(key, Ended, &ended_topics);
+        let mut rows = LiteSubscriptionRow::all(key, Ended, &ended_topics);
         let mut outcome = LiteSubscriptionOutcome {
             unsubscribed_topics: ended_topics
                 .iter()
@@ -603,8 +593,8 @@ impl LiteSubscriptionTableInner {
                     // The number of remembered evictions is limited, too.
                     let has_room = self.eviction_count + takeover_count < rules.broker_quota;
                     let state = if has_room { Evicted } else { Ended };
-                    let other_key = LiteParentTopicGroupClientKey { client_id, ..key };
-                    rows.extend(LiteSubscriptionStateLogRow::all(other_key, state, [name]));
+                    let other_key = LiteClientKey { client_id, ..key };
+                    rows.extend(LiteSubscriptionRow::all(other_key, state, [name]));
 
                     let connection_id = group
                         .clients
@@ -621,11 +611,7 @@ impl LiteSubscriptionTableInner {
             .saturating_sub(outcome.unsubscribed_topics.len());
         self.check_growth(client, client_growth, takeover_count, rules)?;
 
-        rows.extend(LiteSubscriptionStateLogRow::all(
-            key,
-            Subscribed,
-            added_topics,
-        ));
+        rows.extend(LiteSubscriptionRow::all(key, Subscribed, added_topics));
         outcome.is_changed = !rows.is_empty();
         Ok((rows, outcome))
     }
@@ -669,7 +655,7 @@ impl LiteSubscriptionTableInner {
 /// The lite topic subscriptions of all clients, and their ready lists. See the [module
 /// documentation](self).
 pub struct LiteSubscriptionTable {
-    table: Mutex<LiteSubscriptionTableInner>,
+    table: Mutex<TableInner>,
     /// False while the table is empty, so that new messages need not lock it.
     has_entries: AtomicBool,
     clock: Arc<dyn Clock>,
@@ -687,7 +673,7 @@ impl LiteSubscriptionTable {
 
     /// Changes the table under its lock, and updates `has_entries`. Every change that may add or
     /// remove clients must go through this method.
-    fn update<T>(&self, change: impl FnOnce(&mut LiteSubscriptionTableInner) -> T) -> T {
+    fn update<T>(&self, change: impl FnOnce(&mut TableInner) -> T) -> T {
         let mut table = self.table.lock();
         let result = change(&mut table);
         self.has_entries
@@ -711,7 +697,7 @@ impl LiteSubscriptionTable {
     /// Fails if a quota would be exceeded. The subscriptions are then unchanged.
     pub fn change(
         &self,
-        key: LiteParentTopicGroupClientKey<'_>,
+        key: LiteClientKey<'_>,
         action: LiteSubscriptionAction,
         names: &BTreeSet<String>,
         rules: LiteSubscriptionRules<'_>,
@@ -757,11 +743,7 @@ impl LiteSubscriptionTable {
 
     /// Lets the client receive messages again. Must be called after each successful
     /// [`Self::change`].
-    pub fn resume(
-        &self,
-        key: LiteParentTopicGroupClientKey<'_>,
-        suspended_polls: &PullRequestHoldService,
-    ) {
+    pub fn resume(&self, key: LiteClientKey<'_>, suspended_polls: &PullRequestHoldService) {
         if let Some(client) = self.table.lock().client_mut(key) {
             client.pending_offset_change_count =
                 client.pending_offset_change_count.saturating_sub(1);
@@ -771,10 +753,7 @@ impl LiteSubscriptionTable {
 
     /// Ends all subscriptions of the clients that `is_gone` selects. `is_gone` receives a client's
     /// key and the time since its last request. Call this only on a master.
-    pub fn remove_clients(
-        &self,
-        is_gone: impl Fn(LiteParentTopicGroupClientKey<'_>, Duration) -> bool,
-    ) {
+    pub fn remove_clients(&self, is_gone: impl Fn(LiteClientKey<'_>, Duration) -> bool) {
         let now = self.clock.monotonic();
         self.update(|table| {
             let mut rows = Vec::new();
@@ -782,8 +761,8 @@ impl LiteSubscriptionTable {
             for (key, client) in table.all_clients() {
                 if is_gone(key, now.saturating_sub(client.last_access_at)) {
                     let names = client.tracked_topics();
-                    let ended = LiteTopicSubscriberStatus::Ended;
-                    rows.extend(LiteSubscriptionStateLogRow::all(key, ended, names));
+                    let ended = LiteSubscriberStatus::Ended;
+                    rows.extend(LiteSubscriptionRow::all(key, ended, names));
                     removed_keys
                         .push([key.parent_topic, key.group, key.client_id].map(str::to_owned));
                 }
@@ -791,7 +770,7 @@ impl LiteSubscriptionTable {
 
             table.commit(rows);
             for [parent_topic, group, client_id] in &removed_keys {
-                table.remove_client_if_empty(LiteParentTopicGroupClientKey {
+                table.remove_client_if_empty(LiteClientKey {
                     parent_topic,
                     group,
                     client_id,
@@ -850,14 +829,14 @@ impl LiteSubscriptionTable {
     /// these clients.
     pub fn mark_all_ready(
         &self,
-        is_selected: impl Fn(LiteParentTopicGroupClientKey<'_>) -> bool,
+        is_selected: impl Fn(LiteClientKey<'_>) -> bool,
         suspended_polls: &PullRequestHoldService,
     ) {
         let now = self.clock.monotonic();
         for (parent_topic, groups) in &mut self.table.lock().groups_by_parent_topic {
             for (group, members) in groups {
                 for (client_id, state) in &mut members.clients {
-                    let key = LiteParentTopicGroupClientKey {
+                    let key = LiteClientKey {
                         parent_topic,
                         group,
                         client_id,
@@ -890,7 +869,7 @@ impl LiteSubscriptionTable {
     /// Fails if there is no room for a new client of a wildcard group.
     pub fn begin_pop(
         &self,
-        key: LiteParentTopicGroupClientKey<'_>,
+        key: LiteClientKey<'_>,
         user: Option<&str>,
         is_wildcard: bool,
         attempt: &str,
@@ -941,7 +920,7 @@ impl LiteSubscriptionTable {
     }
 
     /// Takes the next lite topic that may have messages for the client.
-    pub fn take_ready(&self, key: LiteParentTopicGroupClientKey<'_>) -> Option<Arc<str>> {
+    pub fn take_ready(&self, key: LiteClientKey<'_>) -> Option<Arc<str>> {
         let mut table = self.table.lock();
         let group = table.group_mut(key.parent_topic, key.group)?;
         let client = group.clients.get_mut(key.client_id)?;
@@ -955,7 +934,7 @@ impl LiteSubscriptionTable {
     }
 
     /// Undoes [`Self::take_ready`], because the pop could not finish with this lite topic.
-    pub fn put_back(&self, key: LiteParentTopicGroupClientKey<'_>, name: Arc<str>) {
+    pub fn put_back(&self, key: LiteClientKey<'_>, name: Arc<str>) {
         let mut table = self.table.lock();
         let Some(group) = table.group_mut(key.parent_topic, key.group) else {
             return;
@@ -970,12 +949,7 @@ impl LiteSubscriptionTable {
     }
 
     /// Records that a pop attempt of the client has received messages from these lite topics.
-    pub fn note_delivery(
-        &self,
-        key: LiteParentTopicGroupClientKey<'_>,
-        attempt: &str,
-        names: Vec<Arc<str>>,
-    ) {
+    pub fn note_delivery(&self, key: LiteClientKey<'_>, attempt: &str, names: Vec<Arc<str>>) {
         if let Some(client) = self.table.lock().client_mut(key) {
             client.last_consume_at = Some(self.clock.monotonic());
             client.last_pop_attempt = (attempt.into(), names);
@@ -983,11 +957,7 @@ impl LiteSubscriptionTable {
     }
 
     /// Wakes a pop that waits for the client's ready list, if that is not empty.
-    pub fn wake_if_ready(
-        &self,
-        key: LiteParentTopicGroupClientKey<'_>,
-        suspended_polls: &PullRequestHoldService,
-    ) {
+    pub fn wake_if_ready(&self, key: LiteClientKey<'_>, suspended_polls: &PullRequestHoldService) {
         let table = self.table.lock();
         let Some(group) = table.group(key.parent_topic, key.group) else {
             return;
@@ -1078,25 +1048,25 @@ impl LiteSubscriptionTable {
         !self.table.lock().pending_state_log_rows.is_empty()
     }
 
-    pub(crate) fn take_unlogged(&self) -> Vec<LiteSubscriptionStateLogRow> {
+    pub(crate) fn take_unlogged(&self) -> Vec<LiteSubscriptionRow> {
         std::mem::take(&mut self.table.lock().pending_state_log_rows)
     }
 
     /// The rows for a snapshot of the state log. They include the unlogged changes, so those are no
     /// longer pending afterwards.
-    pub(crate) fn snapshot_rows(&self) -> Vec<LiteSubscriptionStateLogRow> {
-        use LiteTopicSubscriberStatus::{Evicted, Subscribed};
+    pub(crate) fn snapshot_rows(&self) -> Vec<LiteSubscriptionRow> {
+        use LiteSubscriberStatus::{Evicted, Subscribed};
         let mut table = self.table.lock();
         table.pending_state_log_rows.clear();
 
         let mut rows = Vec::new();
         for (key, client) in table.all_clients() {
-            rows.extend(LiteSubscriptionStateLogRow::all(
+            rows.extend(LiteSubscriptionRow::all(
                 key,
                 Evicted,
                 &client.evicted_topics,
             ));
-            rows.extend(LiteSubscriptionStateLogRow::all(
+            rows.extend(LiteSubscriptionRow::all(
                 key,
                 Subscribed,
                 &client.subscribed_topics,
@@ -1106,10 +1076,10 @@ impl LiteSubscriptionTable {
     }
 
     /// Applies rows from the state log. The rows of a snapshot replace the whole table.
-    pub(crate) fn apply_logged(&self, rows: &[LiteSubscriptionStateLogRow], is_snapshot: bool) {
+    pub(crate) fn apply_logged(&self, rows: &[LiteSubscriptionRow], is_snapshot: bool) {
         self.update(|table| {
             if is_snapshot {
-                *table = LiteSubscriptionTableInner::default();
+                *table = TableInner::default();
             }
             for row in rows {
                 table.apply(row);

@@ -13,8 +13,8 @@ const EXCLUSIVE: LiteSubscriptionRules<'_> = LiteSubscriptionRules {
     ..RULES
 };
 
-fn key(client_id: &str) -> LiteParentTopicGroupClientKey<'_> {
-    LiteParentTopicGroupClientKey {
+fn key(client_id: &str) -> LiteClientKey<'_> {
+    LiteClientKey {
         parent_topic: "P",
         group: "G",
         client_id,
@@ -65,7 +65,7 @@ fn quotas_refuse_a_change_as_a_whole_and_only_if_it_adds_something() {
 }
 
 #[test]
-fn an_evicted_client_is_told_until_its_set_agrees() {
+fn eviction_notice_repeats_until_the_client_drops_the_lite_topic() {
     let table = table();
     change(&table, "1", PartialAdd, "ab", EXCLUSIVE).unwrap();
     let notice = [LiteEvictionNotice {
@@ -90,7 +90,7 @@ fn an_evicted_client_is_told_until_its_set_agrees() {
 }
 
 #[test]
-fn a_group_that_may_have_missed_a_new_subscription_repeats_no_eviction() {
+fn eviction_is_not_repeated_if_a_new_subscription_may_have_been_missed() {
     let table = table();
     change(&table, "1", PartialAdd, "ab", EXCLUSIVE).unwrap();
     change(&table, "2", PartialAdd, "ab", EXCLUSIVE).unwrap();
@@ -109,7 +109,7 @@ fn a_group_that_may_have_missed_a_new_subscription_repeats_no_eviction() {
 }
 
 #[test]
-fn a_list_that_cannot_fit_is_refused_before_its_names_are_looked_at() {
+fn oversized_subscription_list_is_rejected_before_its_names_are_checked() {
     let table = table();
     change(&table, "1", PartialAdd, "a", EXCLUSIVE).unwrap();
     change(&table, "2", PartialAdd, "ab", EXCLUSIVE).unwrap();
@@ -139,7 +139,7 @@ fn a_list_that_cannot_fit_is_refused_before_its_names_are_looked_at() {
 }
 
 #[test]
-fn a_busy_lite_topic_does_not_pass_the_others() {
+fn a_busy_lite_topic_does_not_starve_the_others() {
     let table = table();
     let suspended_polls = PullRequestHoldService::default();
     change(&table, "1", PartialAdd, "abc", RULES).unwrap();
@@ -153,7 +153,7 @@ fn a_busy_lite_topic_does_not_pass_the_others() {
 }
 
 #[test]
-fn a_client_gets_nothing_while_its_offsets_may_move() {
+fn delivery_to_a_client_is_paused_while_its_offsets_may_be_reset() {
     let table = table();
     let names = BTreeSet::from(["a".to_owned()]);
     table
@@ -165,7 +165,7 @@ fn a_client_gets_nothing_while_its_offsets_may_move() {
 }
 
 #[test]
-fn a_copy_follows_any_changes_and_nothing_is_left_at_the_end() {
+fn replicated_table_follows_random_changes_and_leaks_no_entries() {
     for seed in 0..50 {
         let mut rng = fastrand::Rng::with_seed(seed);
         let master = table();
@@ -208,7 +208,7 @@ fn a_copy_follows_any_changes_and_nothing_is_left_at_the_end() {
 /// The store cannot depend on the `protocol` crate, so it has its own parser for the queue names of
 /// lite topics.
 #[test]
-fn the_store_finds_the_same_parent_in_the_name_of_a_queue() {
+fn store_and_protocol_parse_the_same_parent_topic_from_a_queue_name() {
     let regular = protocol::lite::queue_name("p", "a");
     let odd = ["$p$a$b", "$p$", "$$a", "$$", "$p", "p$a"].map(|rest| format!("%LMQ%{rest}"));
     for queue in odd.iter().chain([&regular]) {
@@ -220,7 +220,7 @@ fn the_store_finds_the_same_parent_in_the_name_of_a_queue() {
 }
 
 #[test]
-fn a_user_leaves_subscriptions_for_others() {
+fn one_user_cannot_use_up_the_subscription_quota() {
     let of = |user| LiteSubscriptionRules {
         user: Some(user),
         ..RULES
@@ -239,7 +239,7 @@ fn a_user_leaves_subscriptions_for_others() {
 }
 
 #[test]
-fn a_user_leaves_clients_for_others() {
+fn one_user_cannot_use_up_the_client_quota() {
     let table = table();
     let pop = |id: usize, user| table.begin_pop(key(&id.to_string()), Some(user), true, "", 7);
     let refused = (0..MAX_CLIENTS).find(|id| pop(*id, "first").is_err());

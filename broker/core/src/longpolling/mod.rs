@@ -17,9 +17,9 @@ use std::sync::atomic::{AtomicUsize, Ordering, fence};
 use std::time::Duration;
 
 use foldhash::HashMap;
-use memory::LongPollMemoryReservation;
+use memory::LongPollReservation;
 use protocol::SerializeType;
-use protocol::command::OwnedRequestCorrelationFields;
+use protocol::command::OwnedCorrelationFields;
 use protocol::namespace::Namespace;
 use remoting::Connection;
 use runtime::sync::Mutex;
@@ -44,7 +44,7 @@ const MAX_STALE_ENTRIES: usize = 1024;
 
 /// Identifies a queue by its address. The address is valid while a pull has a reference to the
 /// queue.
-type ConsumeQueuePointerKey = usize;
+type QueueKey = usize;
 
 /// A fork of the log that the consumer of a pull has not crossed.
 pub struct ForkAhead {
@@ -84,7 +84,7 @@ pub struct ValidatedPullRequest {
     /// The filter of the subscription.
     pub filter: SubscriptionFilter,
     /// Accounts for the filter in the memory budget.
-    pub filter_memory: LongPollMemoryReservation,
+    pub filter_memory: LongPollReservation,
     /// How long the pull may wait for a message.
     pub suspend_timeout: Option<Duration>,
     /// The broker ids that the response suggests for the next pull: the first if the consumer is
@@ -115,8 +115,8 @@ impl ValidatedPullRequest {
     }
 
     /// The fields that the response copies from the request.
-    pub fn reply_key(&self) -> OwnedRequestCorrelationFields {
-        OwnedRequestCorrelationFields {
+    pub fn reply_key(&self) -> OwnedCorrelationFields {
+        OwnedCorrelationFields {
             opaque: self.opaque,
             serialize_type: self.serialize_type,
             oneway: false,
@@ -155,7 +155,7 @@ struct SuspendedPullTable {
     next_id: u64,
     /// The pulls of each queue, sorted by id. An empty list is kept, because its consumers pull
     /// again at once. Clients do not choose the keys, so a fast hash is safe.
-    pulls_by_queue: HashMap<ConsumeQueuePointerKey, VecDeque<SuspendedPull>>,
+    pulls_by_queue: HashMap<QueueKey, VecDeque<SuspendedPull>>,
     indexes: SuspendedPullIndexes,
 }
 
@@ -167,19 +167,19 @@ struct SuspendedPullIndexes {
 }
 
 /// The id of a pull, and its queue.
-type SuspendedPullKey = (u64, ConsumeQueuePointerKey);
+type SuspendedPullKey = (u64, QueueKey);
 
 /// All waiting pulls.
 #[derive(Default)]
 pub struct PullRequestHoldService {
     table: Mutex<SuspendedPullTable>,
-    pops: pops::SuspendedPopTableMutex,
+    pops: pops::SharedPopTable,
     /// The number of waiting pulls and pops, packed into one value; see [`POP_COUNT_UNIT`].
     suspended_count: AtomicUsize,
     earlier_deadline_added: Notify,
 }
 
-fn queue_key(queue: &Arc<ConsumeQueue>) -> ConsumeQueuePointerKey {
+fn queue_key(queue: &Arc<ConsumeQueue>) -> QueueKey {
     Arc::as_ptr(queue) as usize
 }
 
@@ -405,7 +405,7 @@ impl SuspendedPullTable {
 }
 
 impl SuspendedPullIndexes {
-    fn insert(&mut self, pull: &SuspendedPull, queue: ConsumeQueuePointerKey) {
+    fn insert(&mut self, pull: &SuspendedPull, queue: QueueKey) {
         self.deadlines
             .push(Reverse((pull.deadline, (pull.id, queue))));
         let connection_pulls = self.pulls_by_connection_id.entry(pull.connection.id());

@@ -53,7 +53,7 @@ impl SuspendedPop {
 type SuspendedPopsById = BTreeMap<u64, Arc<SuspendedPop>>;
 
 #[derive(Debug, Default)]
-pub(super) struct SuspendedPopTableMutex(Mutex<SuspendedPopTable>);
+pub(super) struct SharedPopTable(Mutex<SuspendedPopTable>);
 
 #[derive(Debug, Default)]
 struct SuspendedPopTable {

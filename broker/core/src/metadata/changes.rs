@@ -18,7 +18,7 @@ const MAX_ROW_BYTES: u64 = 1 << 20;
 /// The state log row of a consumer group: its settings, and the operations that a 5.x tool has
 /// forbidden on each topic (request 353).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct SubscriptionGroupStateLogRow {
+pub struct SubscriptionGroupRow {
     /// The settings.
     pub config: SubscriptionGroupConfig,
     /// Forbidden operations as bits, by topic.
@@ -40,7 +40,7 @@ pub(crate) struct AclUserTableChanges {
 #[derive(Clone, Debug)]
 pub(crate) enum MetadataChange {
     Topics(Vec<TopicConfig>),
-    Groups(Vec<SubscriptionGroupStateLogRow>),
+    Groups(Vec<SubscriptionGroupRow>),
     GroupDeleted { group: String, offsets: bool },
     Users(AclUserTableChanges),
 }

@@ -9,7 +9,7 @@ use protocol::body::ConsumerOffsetSerializeWrapper;
 /// Offsets of one group on one topic, by queue.
 type OffsetsByQueue = BTreeMap<i32, i64>;
 /// Offsets with keys `topic@group`, as in responses to GET_ALL_CONSUMER_OFFSET (43).
-pub type ConsumerOffsetsByTopicAtGroup = BTreeMap<String, OffsetsByQueue>;
+pub type ConsumerOffsetTable = BTreeMap<String, OffsetsByQueue>;
 
 /// Means that the master had no offset.
 pub const NO_OFFSET: i64 = -1;
@@ -103,7 +103,7 @@ fn resolve_slave_commit(offset: i64, base: i64, master: Option<i64>) -> i64 {
 /// `version` is the data version of `master_table`. It is `None` if the table was rebuilt from the
 /// state log, in which case no copy can be newer.
 pub fn returning_master_offsets(
-    master_table: &mut ConsumerOffsetsByTopicAtGroup,
+    master_table: &mut ConsumerOffsetTable,
     version: Option<i64>,
     slaves: &[ConsumerOffsetSerializeWrapper],
 ) {
@@ -121,7 +121,7 @@ pub fn returning_master_offsets(
 
 /// Merges the offsets that a slave has only copied from the master.
 fn merge_copied_offsets(
-    master_table: &mut ConsumerOffsetsByTopicAtGroup,
+    master_table: &mut ConsumerOffsetTable,
     master_version: Option<i64>,
     slave: &ConsumerOffsetSerializeWrapper,
 ) {
@@ -153,7 +153,7 @@ fn merge_copied_offsets(
 
 /// Merges the offsets that consumers have committed directly to a slave.
 fn merge_slave_commits(
-    master_table: &mut ConsumerOffsetsByTopicAtGroup,
+    master_table: &mut ConsumerOffsetTable,
     master_version: Option<i64>,
     slave: &ConsumerOffsetSerializeWrapper,
 ) {
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn after_an_absence_the_larger_offset_counts() {
+    fn the_higher_offset_wins_after_the_master_was_unreachable() {
         let local = queues(&[(0, 7), (1, 3)]);
         let master = queues(&[(0, 5), (1, 9), (2, 1)]);
         assert_eq!(
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_master_changed_counts_also_backwards_and_what_it_dropped_goes() {
+    fn a_slave_copies_rewinds_and_deletions_from_the_master() {
         let local = queues(&[(0, 7), (1, 9), (3, 4)]);
         let seen = queues(&[(0, 7), (1, 9), (3, 4)]);
         let master = queues(&[(0, 2), (1, 9)]);
@@ -220,7 +220,7 @@ mod tests {
     /// committed, and the master's last and current response. Results: the offset to keep, and
     /// whether it must still be sent to the master.
     #[test]
-    fn what_was_committed_here_stays_until_the_master_has_it() {
+    fn a_slave_keeps_its_commits_until_the_master_has_them() {
         let none = None::<i64>;
         for (here, base, seen, remote, kept, open) in [
             // The master cannot be reached, or its offset has not changed. The slave's offset is
@@ -256,9 +256,8 @@ mod tests {
     }
 
     fn slave(version: i64, offset: i64, base: Option<i64>) -> ConsumerOffsetSerializeWrapper {
-        let table = |offset| {
-            ConsumerOffsetsByTopicAtGroup::from([("T@G".to_owned(), queues(&[(0, offset)]))])
-        };
+        let table =
+            |offset| ConsumerOffsetTable::from([("T@G".to_owned(), queues(&[(0, offset)]))]);
         ConsumerOffsetSerializeWrapper {
             data_version: Some(DataVersion {
                 counter: version,
@@ -281,14 +280,14 @@ mod tests {
             (None, slave(9, 110, Some(100)), None),
         ] {
             let queue = OffsetsByQueue::from_iter(own.map(|own| (0, own)));
-            let mut table = ConsumerOffsetsByTopicAtGroup::from([("T@G".to_owned(), queue)]);
+            let mut table = ConsumerOffsetTable::from([("T@G".to_owned(), queue)]);
             returning_master_offsets(&mut table, None, std::slice::from_ref(&slave));
             assert_eq!(table["T@G"].get(&0).copied(), offset, "{own:?} {slave:?}");
         }
     }
 
     #[test]
-    fn a_returning_master_goes_on_where_the_group_is() {
+    fn a_returning_master_resumes_at_the_current_offset_of_the_group() {
         let stock = |version, offset| ConsumerOffsetSerializeWrapper {
             slave_commit_table: None,
             ..slave(version, offset, None)
@@ -323,7 +322,7 @@ mod tests {
             (Some(10), vec![stock(1, 50)], Some(50)),
             (Some(10), vec![stock(9, 5)], Some(10)),
         ] {
-            let mut table = ConsumerOffsetsByTopicAtGroup::new();
+            let mut table = ConsumerOffsetTable::new();
             if let Some(own) = own {
                 table.insert("T@G".to_owned(), queues(&[(0, own)]));
             }

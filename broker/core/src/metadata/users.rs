@@ -526,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn users_survive_a_restart_and_a_file_that_was_cut_off() {
+    fn users_survive_a_restart_and_a_truncated_file() {
         let directory = tempfile::tempdir().unwrap();
         let config_writer = Arc::new(ConfigFileWriter::start().unwrap());
         let users = open(directory.path(), &config_writer);
@@ -601,7 +601,7 @@ mod tests {
     }
 
     #[test]
-    fn slaves_get_the_table_in_parts() {
+    fn slaves_fetch_the_table_in_pages() {
         let directory = tempfile::tempdir().unwrap();
         let config_writer = Arc::new(ConfigFileWriter::start().unwrap());
         let users = open(directory.path(), &config_writer);

@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_failed_send_is_recent_for_a_while_and_counted_for_ever() {
+    async fn a_failed_send_leaves_the_recent_window_but_stays_in_the_total() {
         let counter = FailedSendCounter::default();
         let window = Duration::from_secs(30);
         counter.record(response_code::SLAVE_NOT_AVAILABLE);

@@ -24,7 +24,7 @@ use tokio::sync::Notify;
 
 use self::metrics::BrokerMetrics;
 use self::registrar::NamesrvRegistrar;
-use self::role::{ReplicaRole, ReplicaRoleAndMasterInfo, ReplicaRoleWatch};
+use self::role::{ReplicaRole, ReplicaRoleWatch, RoleState};
 use self::stats::BrokerStatsManager;
 use crate::access::plain::PlainAclManager;
 use crate::config_file;
@@ -113,7 +113,7 @@ pub struct BrokerNodeInitParams {
     /// The clock.
     pub clock: Arc<dyn Clock>,
     /// The initial role.
-    pub role: ReplicaRoleAndMasterInfo,
+    pub role: RoleState,
     /// The statistics that upstream also keeps (`BrokerStatsManager`).
     pub stats: Arc<BrokerStatsManager>,
     /// Requests registrations with the name servers.

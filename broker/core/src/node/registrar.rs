@@ -83,7 +83,7 @@ impl NamesrvRegistrationState {
 }
 
 /// The inputs with which the registration thread is started.
-pub struct NamesrvRegistrationWorkerInputs {
+pub struct RegistrarInputs {
     /// Requests to the thread.
     pub commands: mpsc::UnboundedReceiver<NamesrvRegistrarCommand>,
     /// The state that the thread updates.
@@ -92,7 +92,7 @@ pub struct NamesrvRegistrationWorkerInputs {
 
 impl NamesrvRegistrar {
     /// Creates the handle, and the inputs for the registration thread.
-    pub fn new() -> (Self, NamesrvRegistrationWorkerInputs) {
+    pub fn new() -> (Self, RegistrarInputs) {
         let (sender, receiver) = mpsc::unbounded_channel();
         let state = Arc::new(NamesrvRegistrationState::default());
         (
@@ -100,7 +100,7 @@ impl NamesrvRegistrar {
                 commands: sender,
                 state: Arc::clone(&state),
             },
-            NamesrvRegistrationWorkerInputs {
+            RegistrarInputs {
                 commands: receiver,
                 state,
             },

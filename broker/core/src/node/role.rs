@@ -73,7 +73,7 @@ pub struct MasterAddress {
 /// A broker's role, together with its broker id, its master's addresses and the term. These values
 /// are always replaced together.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReplicaRoleAndMasterInfo {
+pub struct RoleState {
     /// Master, slave, or undecided.
     pub role: ReplicaRole,
     /// The id for registrations: 0 for a master, 1 or higher for a slave, -1 while undecided.
@@ -84,7 +84,7 @@ pub struct ReplicaRoleAndMasterInfo {
     pub term: u64,
 }
 
-impl ReplicaRoleAndMasterInfo {
+impl RoleState {
     /// The role according to the configuration.
     pub fn configured(config: &BrokerConfig) -> Self {
         if ReplicationMode::of(config).elects_master() {
@@ -121,8 +121,8 @@ impl ReplicaRoleAndMasterInfo {
 /// Holds the current role and notifies of changes.
 #[derive(Debug)]
 pub struct ReplicaRoleWatch {
-    current: watch::Sender<Arc<ReplicaRoleAndMasterInfo>>,
-    /// A copy of [`ReplicaRoleAndMasterInfo::role`], so that every request can read it without a
+    current: watch::Sender<Arc<RoleState>>,
+    /// A copy of [`RoleState::role`], so that every request can read it without a
     /// lock.
     role: AtomicU8,
     signal: Arc<ServiceWakeupSignal>,
@@ -130,7 +130,7 @@ pub struct ReplicaRoleWatch {
 
 impl ReplicaRoleWatch {
     /// Creates the watch with an initial role.
-    pub fn new(initial_role: ReplicaRoleAndMasterInfo) -> Self {
+    pub fn new(initial_role: RoleState) -> Self {
         Self {
             role: AtomicU8::new(initial_role.role as u8),
             current: watch::Sender::new(Arc::new(initial_role)),
@@ -139,7 +139,7 @@ impl ReplicaRoleWatch {
     }
 
     /// The current role with its details.
-    pub fn current(&self) -> Arc<ReplicaRoleAndMasterInfo> {
+    pub fn current(&self) -> Arc<RoleState> {
         Arc::clone(&self.current.borrow())
     }
 
@@ -153,9 +153,9 @@ impl ReplicaRoleWatch {
     }
 
     /// Changes the role under the lock. Subscribers are notified if it has changed.
-    pub(crate) fn update(&self, change: impl FnOnce(&mut ReplicaRoleAndMasterInfo)) {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut RoleState)) {
         self.current.send_if_modified(|current| {
-            let mut next = ReplicaRoleAndMasterInfo::clone(current);
+            let mut next = RoleState::clone(current);
             change(&mut next);
             let is_changed = **current != next;
             if is_changed {
@@ -173,7 +173,7 @@ impl ReplicaRoleWatch {
     }
 
     /// Receives every change of the role.
-    pub fn subscribe(&self) -> watch::Receiver<Arc<ReplicaRoleAndMasterInfo>> {
+    pub fn subscribe(&self) -> watch::Receiver<Arc<RoleState>> {
         self.current.subscribe()
     }
 }
@@ -184,7 +184,7 @@ mod tests {
 
     #[test]
     fn only_a_change_is_published() {
-        let slave = ReplicaRoleAndMasterInfo {
+        let slave = RoleState {
             role: ReplicaRole::Slave,
             broker_id: 1,
             master: MasterAddress::default(),

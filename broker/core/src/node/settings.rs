@@ -820,7 +820,7 @@ mod tests {
     }
 
     #[test]
-    fn files_as_users_have_them_are_applied_whole() {
+    fn real_world_config_files_are_applied_completely() {
         let directory = Path::new("../tests/fixtures/conf");
         let mut seen = 0;
         for entry in std::fs::read_dir(directory).unwrap() {
@@ -944,7 +944,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_that_upstream_cannot_read_leaves_the_default_as_there() {
+    fn an_unparsable_number_keeps_the_default_as_in_upstream() {
         for value in [
             "1024*1024*1024",
             "1G",
@@ -969,7 +969,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_taken_as_people_write_them() {
+    fn values_are_parsed_leniently() {
         let text = "flushDiskType=sync_flush\nbrokerRole=Sync_Master\nbindAddress=localhost\nbrokerIP1=0.0.0.0\n";
         let (config, warnings) = read(text);
         assert!(warnings.is_empty(), "{warnings:?}");
@@ -983,7 +983,7 @@ mod tests {
     }
 
     #[test]
-    fn comments_behind_values_keep_nobody_from_starting() {
+    fn trailing_comments_do_not_prevent_startup() {
         for (text, line) in [
             // With this line Apache's broker does not create topics, although the file seems to
             // enable that.
@@ -1009,7 +1009,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_size_beyond_the_largest_frame_is_that_of_the_frame() {
+    fn the_max_message_size_is_clamped_to_the_largest_frame() {
         let mut config = read("maxMessageSize=67108864\n").0;
         config.clamp();
         assert_eq!(config.max_message_size, 16_711_680);
@@ -1017,7 +1017,7 @@ mod tests {
     }
 
     #[test]
-    fn a_switch_that_only_permits_something_keeps_nobody_from_starting() {
+    fn a_switch_that_only_permits_a_feature_does_not_prevent_startup() {
         let (config, warnings) =
             read("enablePropertyFilter=true\nenableLmq=true\nenableControllerInNamesrv=false\n");
         assert_eq!(warnings.len(), 1, "{warnings:?}: a key of the name server");
@@ -1025,7 +1025,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_announced_as_that_name() {
+    fn a_host_name_is_advertised_unresolved() {
         for (text, clients, slaves) in [
             ("brokerIP1=broker-a\n", "broker-a:1", "broker-a:2"),
             (
@@ -1067,7 +1067,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_served_is_refused_with_a_sentence() {
+    fn unsupported_settings_are_rejected_with_a_reason() {
         for (text, beginning) in [
             (
                 "brokerRole=SLAVE\n",
@@ -1141,7 +1141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_printed_reads_back_as_the_same() {
+    fn the_printed_config_round_trips() {
         let (config, _) = read(
             "brokerName=b\nnamesrvAddr=a:1;b:2\nmessageDelayLevel=1s 2s\nbrokerRole=SYNC_MASTER\n",
         );
@@ -1151,7 +1151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_force_is_filled_in_and_bent_into_its_range() {
+    fn the_effective_config_is_completed_and_clamped() {
         let (config, _) = read(
             "storePathRootDir=/data/store\nlistenPort=20911\nbrokerIP1=10.0.0.7\ndiskSpaceWarningLevelRatio=99\ndiskMaxUsedSpaceRatio=1\n",
         );
@@ -1188,7 +1188,7 @@ mod tests {
     }
 
     #[test]
-    fn no_key_stands_twice() {
+    fn no_key_is_defined_twice() {
         let mut names: Vec<&str> = KEYS
             .iter()
             .map(|k| k.name)

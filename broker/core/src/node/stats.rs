@@ -599,7 +599,7 @@ mod tests {
     const BASE: i64 = 1_700_000_000_000;
 
     #[test]
-    fn the_first_seconds_of_a_topic_do_not_stand_for_its_day() {
+    fn hour_and_day_windows_are_empty_until_their_first_interval_has_passed() {
         let stats = BrokerStatsManager::new("C");
         stats.tick(ms(BASE), 1);
         let topic = stats.topic("T");
@@ -678,7 +678,7 @@ mod tests {
     }
 
     #[test]
-    fn quiet_lasts_since_the_last_message_or_since_it_began() {
+    fn idle_time_is_measured_from_the_last_message_or_reset() {
         let stats = BrokerStatsManager::new("C");
         let topic = stats.topic("T");
         let tick = |second: i64| stats.tick(ms(second * 1000), 1);

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::queue::PopBatchId;
-use super::{PopSourceTopicKind, PopTopicKindAndQueueId};
+use super::{PopQueueId, PopSourceTopicKind};
 
 /// The revive queue id that upstream puts into the receipt handles of ordered consumption.
 pub const ORDERED: i32 = 999;
@@ -21,7 +21,7 @@ pub struct ReceiptHandle {
     /// Upstream's revive queue. Only the value [`ORDERED`] has a meaning here.
     pub revive_queue_id: i32,
     /// The queue that holds the message.
-    pub queue: PopTopicKindAndQueueId,
+    pub queue: PopQueueId,
     /// The broker group that has the message. The name contains no blank.
     pub broker_name: Box<str>,
     /// The message's offset in the queue.
@@ -51,7 +51,7 @@ impl fmt::Display for ReceiptHandle {
                 },
             invisible_ms,
             revive_queue_id,
-            queue: PopTopicKindAndQueueId { topic_kind, id },
+            queue: PopQueueId { topic_kind, id },
             broker_name,
             queue_offset: offset,
             lite_topic,
@@ -105,7 +105,7 @@ impl FromStr for ReceiptHandle {
             batch,
             invisible_ms,
             revive_queue_id,
-            queue: PopTopicKindAndQueueId { topic_kind, id },
+            queue: PopQueueId { topic_kind, id },
             broker_name,
             queue_offset: next(parts)?,
             lite_topic: parts

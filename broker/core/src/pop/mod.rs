@@ -94,14 +94,14 @@ fn escape_light_queue(name: &str) -> String {
 
 /// A queue from which a group pops messages of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PopTopicKindAndQueueId {
+pub struct PopQueueId {
     /// Whether the queue belongs to the topic itself or to a retry topic.
     pub topic_kind: PopSourceTopicKind,
     /// The queue id within that topic.
     pub id: i32,
 }
 
-impl PopTopicKindAndQueueId {
+impl PopQueueId {
     /// The only queue of a lite topic.
     pub const LITE: Self = Self {
         topic_kind: PopSourceTopicKind::Topic,
@@ -123,9 +123,9 @@ pub struct GroupTopicPopLeases {
 #[derive(Debug, Default)]
 pub struct GroupTopicPopLeasesInner {
     /// The leases by queue. A queue that nobody has popped from is missing.
-    pub queues: BTreeMap<PopTopicKindAndQueueId, QueuePopLeases>,
+    pub queues: BTreeMap<PopQueueId, QueuePopLeases>,
     /// Queues that a thread is currently reading from disk, without holding the lock.
-    pub queues_being_read: HashSet<PopTopicKindAndQueueId>,
+    pub queues_being_read: HashSet<PopQueueId>,
     /// Whether a consumer must be woken, because it found only queues that were being read.
     pub needs_consumer_wakeup: bool,
     /// When a consumer has last asked for messages, on the monotonic clock.
@@ -157,20 +157,18 @@ pub struct AutoRenewedPopBatch {
     /// The topic.
     pub topic: Box<str>,
     /// The queue that holds the batch.
-    pub queue: PopTopicKindAndQueueId,
+    pub queue: PopQueueId,
     /// The id of the batch within its queue.
     pub batch: PopBatchId,
     /// The lease lasts at least until this time, in ms since 1970.
     pub invisible_until_ms: i64,
 }
 
-type AutoRenewedPopBatchesByConsumer = HashMap<PopAutoRenewConsumerId, Vec<AutoRenewedPopBatch>>;
+type BatchesByHolder = HashMap<PopAutoRenewConsumerId, Vec<AutoRenewedPopBatch>>;
 
 /// Leases while they are being read from the log.
 #[derive(Debug, Default)]
-pub struct PopLeaseTableLoader(
-    HashMap<(Box<str>, Box<str>), BTreeMap<PopTopicKindAndQueueId, QueuePopLeases>>,
-);
+pub struct PopLeaseTableLoader(HashMap<(Box<str>, Box<str>), BTreeMap<PopQueueId, QueuePopLeases>>);
 
 impl PopLeaseTableLoader {
     /// Adds the content of a record, for the queues that `applies` accepts by group, topic and id.
@@ -178,7 +176,7 @@ impl PopLeaseTableLoader {
     pub fn record(
         &mut self,
         body: &[u8],
-        mut applies: impl FnMut(&str, &str, PopTopicKindAndQueueId) -> bool,
+        mut applies: impl FnMut(&str, &str, PopQueueId) -> bool,
     ) -> Result<(), record::MalformedPopLeaseRecord> {
         record::read(body, |entry| match entry {
             PopLeaseRecordEntry::GroupCleared(cleared) => {
@@ -201,7 +199,7 @@ impl PopLeaseTableLoader {
     /// All queues, with group and topic.
     pub fn queues(
         &mut self,
-    ) -> impl Iterator<Item = (&str, &str, PopTopicKindAndQueueId, &mut QueuePopLeases)> {
+    ) -> impl Iterator<Item = (&str, &str, PopQueueId, &mut QueuePopLeases)> {
         self.0.iter_mut().flat_map(|((group, topic), queues)| {
             queues
                 .iter_mut()
@@ -225,7 +223,7 @@ pub struct PopLeaseTable {
     /// for an earlier generation are discarded.
     generation: Mutex<u64>,
     /// Automatically renewed batches that were loaded from the log, until their holders reconnect.
-    batches_awaiting_reconnect: Mutex<AutoRenewedPopBatchesByConsumer>,
+    batches_awaiting_reconnect: Mutex<BatchesByHolder>,
     /// Whether there are too many leases.
     is_full: AtomicBool,
     /// The state of [`Self::next_random`].
@@ -321,10 +319,7 @@ impl PopLeaseTable {
     }
 
     /// Removes the leases of the queues that `is_deleted` selects by group, topic and id.
-    pub fn remove_queues(
-        &self,
-        mut is_deleted: impl FnMut(&str, &str, PopTopicKindAndQueueId) -> bool,
-    ) {
+    pub fn remove_queues(&self, mut is_deleted: impl FnMut(&str, &str, PopQueueId) -> bool) {
         // A load that is in progress may include these queues, so it has to start again.
         *self.generation.lock() += 1;
 
@@ -387,7 +382,7 @@ impl PopLeaseTable {
             return false;
         }
 
-        let mut unclaimed = AutoRenewedPopBatchesByConsumer::new();
+        let mut unclaimed = BatchesByHolder::new();
         for (group, topic, queue, leases) in loader.queues() {
             for (holder, batch) in leases.prolong_held(held_until) {
                 unclaimed

@@ -24,7 +24,7 @@ use super::queue::{
     LeasedPopBatch, MAX_BATCH, OrderedPopBatchInfo, PopAutoRenewConsumerId, PopBatchId,
     PopLeaseChange,
 };
-use super::{PopSourceTopicKind, PopTopicKindAndQueueId};
+use super::{PopQueueId, PopSourceTopicKind};
 
 const VERSION: u8 = 2;
 
@@ -54,7 +54,7 @@ pub enum PopLeaseRecordEntry<'a> {
     Change {
         group: &'a str,
         topic: &'a str,
-        queue: PopTopicKindAndQueueId,
+        queue: PopQueueId,
         change: PopLeaseChange,
     },
     /// All earlier entries of this group are void.
@@ -97,13 +97,7 @@ impl PopLeaseRecordEncoder {
     }
 
     /// Appends [`PopLeaseRecordEntry::Change`].
-    pub fn push(
-        &mut self,
-        group: &str,
-        topic: &str,
-        queue: PopTopicKindAndQueueId,
-        change: &PopLeaseChange,
-    ) {
+    pub fn push(&mut self, group: &str, topic: &str, queue: PopQueueId, change: &PopLeaseChange) {
         let is_same = |(g, t): &(Box<str>, Box<str>)| **g == *group && **t == *topic;
         if self.last_group_topic.as_ref().is_some_and(is_same) {
             self.begin_entry(entry_type::SAME_NAMES);
@@ -244,7 +238,7 @@ pub fn read<'a>(
         visit(PopLeaseRecordEntry::Change {
             group,
             topic,
-            queue: PopTopicKindAndQueueId { topic_kind, id },
+            queue: PopQueueId { topic_kind, id },
             change,
         });
     }

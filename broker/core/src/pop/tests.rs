@@ -5,11 +5,11 @@ use super::queue::*;
 use super::record::{MalformedPopLeaseRecord, PopLeaseRecordEncoder, PopLeaseRecordEntry, read};
 use super::*;
 
-const TOPIC: PopTopicKindAndQueueId = PopTopicKindAndQueueId {
+const TOPIC: PopQueueId = PopQueueId {
     topic_kind: PopSourceTopicKind::Topic,
     id: 0,
 };
-const RETRY: PopTopicKindAndQueueId = PopTopicKindAndQueueId {
+const RETRY: PopQueueId = PopQueueId {
     topic_kind: PopSourceTopicKind::Retry,
     id: 0,
 };
@@ -32,7 +32,7 @@ fn release(queue: &mut QueuePopLeases, id: PopBatchId, offset: i64) -> bool {
 }
 
 #[test]
-fn the_floor_is_the_first_message_that_is_not_acknowledged() {
+fn committable_offset_is_the_first_unacknowledged_message() {
     let mut queue = QueuePopLeases::new(10);
     let first = leased(&mut queue, &[10, 12, 15], 16, 0);
     let second = leased(&mut queue, &[16, 17], 20, 0);
@@ -70,7 +70,7 @@ fn the_floor_is_the_first_message_that_is_not_acknowledged() {
 }
 
 #[test]
-fn a_copied_message_holds_the_floor_until_its_copy_is_safe() {
+fn a_retried_message_holds_back_the_offset_until_its_copy_is_durable() {
     let mut queue = QueuePopLeases::new(0);
     let id = leased(&mut queue, &[0, 1], 2, 0);
     assert_eq!(queue.expired(INVISIBLE - 1, 9), ExpiredPopLeases::default());
@@ -91,7 +91,7 @@ fn a_copied_message_holds_the_floor_until_its_copy_is_safe() {
 }
 
 #[test]
-fn what_others_have_consumed_or_the_log_has_lost_is_no_longer_on_lease() {
+fn leases_end_for_messages_consumed_by_others_or_lost_from_the_log() {
     let mut queue = QueuePopLeases::new(0);
     let first = leased(&mut queue, &[0, 1, 2, 3], 4, 0);
     leased(&mut queue, &[4, 5], 6, 0);
@@ -106,7 +106,7 @@ fn what_others_have_consumed_or_the_log_has_lost_is_no_longer_on_lease() {
 }
 
 #[test]
-fn an_ordered_queue_is_taken_until_its_messages_are_acknowledged_or_free() {
+fn an_ordered_queue_is_blocked_until_its_leases_are_acknowledged_or_expire() {
     let mut queue = QueuePopLeases::new(0);
     assert_eq!(queue.next_ordered("a", 0), OrderedPopDecision::Next(0));
     let order = |attempt: &str, repeats: &[u16]| {
@@ -270,7 +270,7 @@ fn the_retry_topic_of_a_pop_names_group_and_topic() {
 }
 
 #[test]
-fn leases_are_void_when_they_must_be_read_again() {
+fn invalidating_the_lease_table_discards_its_leases_and_stale_loads() {
     let leases = PopLeaseTable::default();
     let late = leases.invalidate();
     let generation = leases.invalidate();
@@ -289,7 +289,7 @@ fn leases_are_void_when_they_must_be_read_again() {
 }
 
 #[test]
-fn holders_are_read_from_a_summary_and_claim_their_batches_once() {
+fn auto_renew_consumers_are_restored_from_a_summary_and_claim_their_batches_once() {
     let holder = |number| PopAutoRenewConsumerId(NonZeroU64::new(number).unwrap());
     let mut queue = QueuePopLeases::new(0);
     let ids = [0, 1, 2].map(|offset| leased(&mut queue, &[offset], offset + 1, 0));
@@ -336,12 +336,12 @@ fn a_million_messages_on_lease_need_little_memory() {
 /// A record in the simulated commit log.
 enum SimLogRecord {
     /// A message and its queue.
-    Message(PopTopicKindAndQueueId, u32),
+    Message(PopQueueId, u32),
     Leases(Vec<u8>),
 }
 
 /// A stored message: its queue and its offset there.
-type MessagePosition = (PopTopicKindAndQueueId, i64);
+type MessagePosition = (PopQueueId, i64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ModelLeaseState {
@@ -364,9 +364,9 @@ struct LeaseSimulation {
     log: Vec<SimLogRecord>,
     /// The durable end of the log: all records before this position survive a crash.
     safe: usize,
-    queues: BTreeMap<PopTopicKindAndQueueId, QueuePopLeases>,
+    queues: BTreeMap<PopQueueId, QueuePopLeases>,
     /// The committed offsets as last saved to the offset file.
-    saved: BTreeMap<PopTopicKindAndQueueId, i64>,
+    saved: BTreeMap<PopQueueId, i64>,
     /// The log position from which a restart replays the leases.
     begin: usize,
     simple: BTreeMap<MessagePosition, ModelLeaseState>,
@@ -398,7 +398,7 @@ impl LeaseSimulation {
         self.random.usize(..limit)
     }
 
-    fn content(&self, queue: PopTopicKindAndQueueId) -> Vec<u32> {
+    fn content(&self, queue: PopQueueId) -> Vec<u32> {
         let of_queue = |item: &SimLogRecord| match item {
             SimLogRecord::Message(id, message) if *id == queue => Some(*message),
             _ => None,
@@ -406,14 +406,14 @@ impl LeaseSimulation {
         self.log.iter().filter_map(of_queue).collect()
     }
 
-    fn put(&mut self, queue: PopTopicKindAndQueueId, message: u32) {
+    fn put(&mut self, queue: PopQueueId, message: u32) {
         let offset = self.content(queue).len() as i64;
         self.log.push(SimLogRecord::Message(queue, message));
         self.simple.insert((queue, offset), ModelLeaseState::Free);
     }
 
     /// Appends the lease changes to the log and applies them.
-    fn change(&mut self, queue: PopTopicKindAndQueueId, changes: &[PopLeaseChange]) {
+    fn change(&mut self, queue: PopQueueId, changes: &[PopLeaseChange]) {
         let mut writer = PopLeaseRecordEncoder::default();
         for change in changes {
             writer.push("G", "T", queue, change);
@@ -682,7 +682,7 @@ impl LeaseSimulation {
 }
 
 #[test]
-fn every_message_is_consumed_whatever_happens_to_the_master() {
+fn every_popped_message_is_consumed_despite_crashes_and_master_changes() {
     for seed in 0..100 {
         let run = std::panic::catch_unwind(|| LeaseSimulation::new(seed).run(300));
         assert!(run.is_ok(), "seed {seed}");

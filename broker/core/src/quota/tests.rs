@@ -19,7 +19,7 @@ fn of_topic(topic: &QuotaLimiter) -> RequestQuotaLimiters<'_> {
 }
 
 #[test]
-fn a_sender_that_waits_as_it_is_told_gets_its_rate_and_one_second_more() {
+fn a_throttled_sender_gets_its_rate_plus_a_one_second_burst() {
     for (kind, rate, size) in [
         (MessagesIn, 1, 1),
         (MessagesIn, 300, 1),
@@ -43,7 +43,7 @@ fn a_sender_that_waits_as_it_is_told_gets_its_rate_and_one_second_more() {
 }
 
 #[test]
-fn a_message_larger_than_a_second_of_the_quota_passes_and_the_next_one_pays() {
+fn a_message_larger_than_the_burst_is_admitted_and_delays_the_next() {
     let topic = limiter(QuotaScope::Topic, &[(BytesIn, 1_000)]);
     let send = |bytes, now| of_topic(&topic).admit_send((1, bytes), 2 * SECOND, || now);
     assert_eq!(send(10_000, START), Ok(ZERO));
@@ -60,7 +60,7 @@ fn a_message_larger_than_a_second_of_the_quota_passes_and_the_next_one_pays() {
 }
 
 #[test]
-fn the_stricter_quota_decides_and_a_refusal_costs_nothing() {
+fn the_stricter_quota_applies_and_a_rejected_send_is_not_charged() {
     let user = limiter(QuotaScope::User, &[(MessagesIn, 10)]);
     let topic = limiter(QuotaScope::Topic, &[(MessagesIn, 100), (BytesOut, 50)]);
     let both = RequestQuotaLimiters {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use config::broker::{BrokerConfig, BrokerRole};
-use controller::member::ReplicaFailoverStateMachine;
+use controller::member::ReplicaStateMachine;
 use remoting::InvokeError;
 use runtime::sync::{Mutex, MutexGuard};
 
@@ -50,20 +50,20 @@ pub enum ControllerHeartbeatError {
 /// The state of a broker in controller mode: its failover state machine, and the result of its
 /// heartbeats to the controller.
 #[derive(Debug)]
-pub struct FailoverAndHeartbeatState {
-    failover_state_machine: Mutex<ReplicaFailoverStateMachine>,
-    heartbeat_status: Mutex<ControllerHeartbeatStatus>,
+pub struct ControllerModeState {
+    failover_state_machine: Mutex<ReplicaStateMachine>,
+    heartbeat_status: Mutex<HeartbeatStatus>,
 }
 
 #[derive(Debug, Default)]
-struct ControllerHeartbeatStatus {
+struct HeartbeatStatus {
     answered_at: Option<Duration>,
     error: Option<ControllerHeartbeatError>,
 }
 
-impl FailoverAndHeartbeatState {
+impl ControllerModeState {
     /// Creates the state of a member that has not sent a heartbeat yet.
-    pub fn new(member: ReplicaFailoverStateMachine) -> Self {
+    pub fn new(member: ReplicaStateMachine) -> Self {
         Self {
             failover_state_machine: Mutex::new(member),
             heartbeat_status: Mutex::default(),
@@ -71,7 +71,7 @@ impl FailoverAndHeartbeatState {
     }
 
     /// Locks the failover state machine. Only the replication thread changes it.
-    pub fn replica(&self) -> MutexGuard<'_, ReplicaFailoverStateMachine> {
+    pub fn replica(&self) -> MutexGuard<'_, ReplicaStateMachine> {
         self.failover_state_machine.lock()
     }
 

@@ -73,7 +73,7 @@ impl MetadataSyncState {
     }
 
     /// Sets [`Self::is_initial_copy`].
-    pub fn set_filling(&self, is_initial_copy: bool) {
+    pub fn set_initial_copy(&self, is_initial_copy: bool) {
         self.is_initial_sync
             .store(is_initial_copy, Ordering::Release);
     }

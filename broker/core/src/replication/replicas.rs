@@ -155,7 +155,7 @@ impl SlaveReplicaSet {
     }
 
     /// Sets the replicated position and the master's lease in controller mode, where
-    /// [`Self::evaluate`] is not used. See [`controller::in_sync::MasterAckAndReadLimits`].
+    /// [`Self::evaluate`] is not used. See [`controller::in_sync::MasterWatermarks`].
     pub fn set_marks(&self, replicated: u64, lease_until: Option<Duration>, has_enough: bool) {
         let until = lease_until.map_or(0, |until| until.as_millis() as u64);
         self.max_replicated_offset
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn one_slave_is_waited_for_even_when_5x_would_wait_for_none() {
+    fn one_slave_ack_is_required_even_when_5x_would_require_none() {
         assert_eq!(verdict(&[], ""), (0, None));
         assert_eq!(verdict(&[950], ""), (1, Some(950)));
         assert_eq!(verdict(&[10, 980, 950], ""), (2, Some(980)));
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn more_copies_are_waited_for_when_asked() {
+    fn more_replicas_are_required_when_configured() {
         assert_eq!(verdict(&[950], "inSyncReplicas=3\n"), (1, None));
         assert_eq!(verdict(&[950, 990], "inSyncReplicas=3\n"), (2, Some(950)));
         assert_eq!(
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_copies_follows_what_is_in_sync() {
+    fn the_required_replicas_adapt_to_the_in_sync_slaves() {
         let auto = "inSyncReplicas=3\nenableAutoInSyncReplicas=true\n";
         assert_eq!(verdict(&[990, 970], auto), (2, Some(970)));
         assert_eq!(verdict(&[990, 100], auto), (1, Some(990)));
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_replicated_stays_so_and_what_is_there_now_decides_whether_to_wait() {
+    fn the_replicated_position_never_decreases_and_current_slaves_decide_whether_to_wait() {
         let replicas = SlaveReplicaSet::new(Arc::new(store::SystemClock));
         let peer = "10.0.0.1:1".parse().unwrap();
         let one = Arc::new(SlaveReplica::new(peer, 500, 0));

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use protocol::lite::parse_queue_name;
-use store::{AppendPriorityOnFullDisk, PutError, StoreError};
+use store::{AppendPriority, PutError, StoreError};
 
 use super::record::StateLogRow;
 use super::{StateLog, StateLogInner};
@@ -114,8 +114,7 @@ impl StateLog {
         if !self.is_writer() {
             return Err(PutError::NotLeader);
         }
-        self.store
-            .check_writable(AppendPriorityOnFullDisk::Essential, || 0)?;
+        self.store.check_writable(AppendPriority::Essential, || 0)?;
         self.prepare_append(inner)
     }
 

@@ -8,9 +8,9 @@ use runtime::sync::Mutex;
 /// other messages of their batch are still waiting. The member that delivers next takes over these
 /// positions, and skips the messages.
 #[derive(Debug, Default)]
-pub struct EscapedDueMessagePhyOffsets(Mutex<BTreeSet<u64>>);
+pub struct EscapedDueMessages(Mutex<BTreeSet<u64>>);
 
-impl EscapedDueMessagePhyOffsets {
+impl EscapedDueMessages {
     /// All positions, in ascending order.
     pub fn to_vec(&self) -> Vec<u64> {
         self.0.lock().iter().copied().collect()
@@ -61,8 +61,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_another_master_has_stored_is_not_sent_again() {
-        let escaped = EscapedDueMessagePhyOffsets::default();
+    fn escaped_messages_are_not_sent_again() {
+        let escaped = EscapedDueMessages::default();
         let send = |batch: &[u64], expected: &[usize], outcomes| {
             escaped.send_rest(batch, String::new, |unsent| {
                 assert_eq!(unsent, expected);

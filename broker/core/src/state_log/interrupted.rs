@@ -10,14 +10,14 @@ use store::{MessageStore, ReadError};
 
 /// The first record of a batch of due messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct DelayedDeliveryIntentRecord {
+pub(super) struct DeliveryIntent {
     pub(super) phy_offset: u64,
     /// The log positions of the waiting messages whose copies follow this record, in the same
     /// order.
     pub(super) source_phy_offsets: Vec<u64>,
 }
 
-impl DelayedDeliveryIntentRecord {
+impl DeliveryIntent {
     /// The prefix of [`Self::source_phy_offsets`] whose copies are in the log.
     pub(super) fn delivered(&self, store: &MessageStore) -> Result<&[u64], ReadError> {
         let Some(intent) = store.record_at_known(self.phy_offset)? else {

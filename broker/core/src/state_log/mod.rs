@@ -35,12 +35,12 @@ use runtime::sync::{Mutex, RwLock};
 use store::{Clock, MessageStore};
 
 use self::deletion::PendingTopicDeletion;
-pub use self::escaped::EscapedDueMessagePhyOffsets;
-use self::interrupted::DelayedDeliveryIntentRecord;
+pub use self::escaped::EscapedDueMessages;
+use self::interrupted::DeliveryIntent;
 use self::metadata::ReplayedAclUserTable;
 pub use self::metadata::StateLogMetadataManagers;
 use self::record::StateLogRecordKind;
-pub use self::record::{DelayLevelAndTimerProgress, StateLogRecordError};
+pub use self::record::{DelayProgress, StateLogRecordError};
 pub use self::user_cipher::AclUserRecordCipher;
 use crate::client::rebalance_lock::RebalanceLockManager;
 use crate::forks::ForkTable;
@@ -56,7 +56,7 @@ const NO_LEASE: u64 = u64::MAX;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Receives the progress of delayed messages that was read from the log.
-pub type DelayProgressReplayCallback = Box<dyn Fn(&DelayLevelAndTimerProgress) + Send + Sync>;
+pub type DelayProgressListener = Box<dyn Fn(&DelayProgress) + Send + Sync>;
 
 /// Writes the broker's state to the log on the master, and applies it on all other brokers; see the
 /// module documentation. Its functions may block, unless they say otherwise.
@@ -73,7 +73,7 @@ pub struct StateLog {
     /// Positions of waiting messages that an interrupted batch has already delivered. They are kept
     /// for as long as the messages are in the log.
     delivered_delayed_phy_offsets: RwLock<BTreeSet<u64>>,
-    escaped_due_messages: EscapedDueMessagePhyOffsets,
+    escaped_due_messages: EscapedDueMessages,
     /// See [`Self::read_phy_offset`].
     applied_phy_offset: AtomicU64,
     /// A position in the last record with a deletion or a reset, or in a later snapshot.
@@ -88,7 +88,7 @@ pub struct StateLog {
     must_reload: AtomicBool,
     /// When the writer's lease expires, in ms on the monotonic clock. See [`Self::renew_lease`].
     master_lease_until_ms: AtomicU64,
-    delay_progress_listener: OnceLock<DelayProgressReplayCallback>,
+    delay_progress_listener: OnceLock<DelayProgressListener>,
     signal: Arc<ServiceWakeupSignal>,
     metadata: OnceLock<StateLogMetadataManagers>,
     /// The locks of ordered consumers. They are not a part of the state with fixed roles.
@@ -118,11 +118,11 @@ struct StateLogInner {
     bytes_since_snapshot: u64,
     /// Whether the tables have a change that only a snapshot can bring into the log.
     needs_snapshot: bool,
-    delay_progress: DelayLevelAndTimerProgress,
+    delay_progress: DelayProgress,
     /// The part of `delay_progress` that is in the log.
-    logged_delay_progress: DelayLevelAndTimerProgress,
+    logged_delay_progress: DelayProgress,
     /// The last applied record, if it begins a batch of due messages.
-    unfinished_delivery_intent: Option<DelayedDeliveryIntentRecord>,
+    unfinished_delivery_intent: Option<DeliveryIntent>,
     /// The users that were read from the log. Empty on the writer.
     users: ReplayedAclUserTable,
     /// End of the last appended record with topics, groups or users; `None` if such changes were
@@ -136,14 +136,14 @@ struct StateLogInner {
 
 /// An entry of the state log's ConsumeQueue.
 #[derive(Clone, Copy)]
-struct StateLogConsumeQueueEntry {
+struct StateRecordEntry {
     queue_offset: i64,
     phy_offset: u64,
     size: u32,
     tags_code: i64,
 }
 
-impl StateLogConsumeQueueEntry {
+impl StateRecordEntry {
     fn is(&self, kind: StateLogRecordKind) -> bool {
         self.tags_code == kind.tags_code()
     }
@@ -173,7 +173,7 @@ impl StateLog {
             }),
             deletion_phy_offset_by_topic: RwLock::default(),
             delivered_delayed_phy_offsets: RwLock::default(),
-            escaped_due_messages: EscapedDueMessagePhyOffsets::default(),
+            escaped_due_messages: EscapedDueMessages::default(),
             applied_phy_offset: AtomicU64::new(0),
             last_delete_or_reset_phy_offset: AtomicU64::new(0),
             queues_deleted_below_phy_offset: AtomicU64::new(0),
@@ -190,7 +190,7 @@ impl StateLog {
     }
 
     /// Sets the listener for progress that is read from the log. Only the first call has an effect.
-    pub fn on_progress(&self, listener: DelayProgressReplayCallback) {
+    pub fn on_progress(&self, listener: DelayProgressListener) {
         let _ = self.delay_progress_listener.set(listener);
     }
 
@@ -272,7 +272,7 @@ impl StateLog {
 
     /// The due messages that another master has stored. [`Self::begin_writing`] brings them into
     /// the log as [delivered](Self::is_delivered).
-    pub fn escaped(&self) -> &EscapedDueMessagePhyOffsets {
+    pub fn escaped(&self) -> &EscapedDueMessages {
         &self.escaped_due_messages
     }
 
@@ -296,7 +296,7 @@ impl StateLog {
         // A record is in its queue a moment before it becomes visible. Its queue entry is still in
         // memory then.
         let is_hidden =
-            |last: &StateLogConsumeQueueEntry| !self.store.is_visible(last.phy_offset, last.size);
+            |last: &StateRecordEntry| !self.store.is_visible(last.phy_offset, last.size);
         while self
             .records(end - 1..end)
             .is_ok_and(|last| last.iter().any(is_hidden))
@@ -309,7 +309,7 @@ impl StateLog {
     /// Applies the rest of the log and makes this broker the writer. In between, `prepare` corrects
     /// the tables and returns the progress from which delivery continues. If a read fails, the
     /// store is poisoned.
-    pub fn begin_writing(&self, prepare: impl FnOnce() -> DelayLevelAndTimerProgress) {
+    pub fn begin_writing(&self, prepare: impl FnOnce() -> DelayProgress) {
         let mut inner = self.inner.lock();
         self.catch_up_before_writing(&mut inner);
 
@@ -379,8 +379,8 @@ impl StateLog {
     fn recover_delivered_messages(&self, inner: &mut StateLogInner) {
         let unfinished_intent = inner.unfinished_delivery_intent.take();
         if inner.snapshot_phy_range.is_none() {
-            inner.delay_progress = DelayLevelAndTimerProgress::default();
-            inner.logged_delay_progress = DelayLevelAndTimerProgress::default();
+            inner.delay_progress = DelayProgress::default();
+            inner.logged_delay_progress = DelayProgress::default();
             self.delivered_delayed_phy_offsets.write().clear();
         } else if let Some(intent) = unfinished_intent {
             let read_delivered = || intent.delivered(&self.store);

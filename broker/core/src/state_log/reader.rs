@@ -10,8 +10,7 @@ use store::StoreError;
 use super::metadata::ReplayedAclUserTable;
 use super::record::{self, MergedStateLogChanges, StateLogRecordKind, StateLogRow};
 use super::{
-    DelayLevelAndTimerProgress, FLUSH_TIMEOUT, StateLog, StateLogConsumeQueueEntry, StateLogInner,
-    StateLogRecordError,
+    DelayProgress, FLUSH_TIMEOUT, StateLog, StateLogInner, StateLogRecordError, StateRecordEntry,
 };
 use crate::metadata::topic::STATE_TOPIC;
 
@@ -155,14 +154,14 @@ impl StateLog {
     pub(super) fn records(
         &self,
         offsets: Range<i64>,
-    ) -> Result<Vec<StateLogConsumeQueueEntry>, StateLogRecordError> {
+    ) -> Result<Vec<StateRecordEntry>, StateLogRecordError> {
         let from = offsets.start.max(self.store.min_offset(STATE_TOPIC, 0));
         let count = usize::try_from(offsets.end - from).unwrap_or(0);
         let units = self.store.query_consume_queue(STATE_TOPIC, 0, from, count);
         Ok((from..)
             .zip(units?)
             .map(
-                |(queue_offset, (position, size, tags_code))| StateLogConsumeQueueEntry {
+                |(queue_offset, (position, size, tags_code))| StateRecordEntry {
                     queue_offset,
                     phy_offset: position.unsigned_abs(),
                     size: size.unsigned_abs(),
@@ -176,7 +175,7 @@ impl StateLog {
     fn newest_snapshot(
         &self,
         offsets: Range<i64>,
-    ) -> Result<Option<StateLogConsumeQueueEntry>, StateLogRecordError> {
+    ) -> Result<Option<StateRecordEntry>, StateLogRecordError> {
         let from = offsets.start.max(self.store.min_offset(STATE_TOPIC, 0));
         let mut end = offsets.end;
         while end > from {
@@ -193,7 +192,7 @@ impl StateLog {
     /// Calls `visit` with every row of these records, and the position of the row's record.
     fn read(
         &self,
-        records: &[StateLogConsumeQueueEntry],
+        records: &[StateRecordEntry],
         mut visit: impl FnMut(StateLogRow, u64),
     ) -> Result<(), StateLogRecordError> {
         for record in records {
@@ -215,7 +214,7 @@ impl StateLog {
         &self,
         offsets: Range<i64>,
         update: &mut MergedStateLogChanges,
-    ) -> Result<Vec<StateLogConsumeQueueEntry>, StateLogRecordError> {
+    ) -> Result<Vec<StateRecordEntry>, StateLogRecordError> {
         let mut records = self.records(offsets.clone())?;
         if records.len() as i64 != offsets.end - offsets.start {
             return Err(StateLogRecordError::Damaged);
@@ -234,7 +233,7 @@ impl StateLog {
     fn load_snapshot(
         &self,
         inner: &mut StateLogInner,
-        last: StateLogConsumeQueueEntry,
+        last: StateRecordEntry,
         usable: Range<i64>,
         has_foreign_offsets: bool,
     ) -> Result<bool, StateLogRecordError> {
@@ -284,7 +283,7 @@ impl StateLog {
         inner.snapshot_bytes = total_size(&parts);
         inner.bytes_since_snapshot = total_size(&changes);
         inner.needs_snapshot = false;
-        inner.delay_progress = DelayLevelAndTimerProgress::default();
+        inner.delay_progress = DelayProgress::default();
         inner.unfinished_delivery_intent = update.unfinished_delivery_intent;
         *self.delivered_delayed_phy_offsets.write() =
             update.delivered_delayed_phy_offsets.into_iter().collect();
@@ -389,13 +388,13 @@ impl StateLog {
             locks.apply(update.locks, false, self.clock.monotonic());
         }
 
-        if update.progress != DelayLevelAndTimerProgress::default() {
+        if update.progress != DelayProgress::default() {
             self.apply_progress(inner, &update.progress);
         }
         Ok(())
     }
 
-    fn apply_progress(&self, inner: &mut StateLogInner, progress: &DelayLevelAndTimerProgress) {
+    fn apply_progress(&self, inner: &mut StateLogInner, progress: &DelayProgress) {
         inner.delay_progress.merge(progress);
         inner.logged_delay_progress = inner.delay_progress.clone();
         if let Some(listener) = self.delay_progress_listener.get() {
@@ -526,6 +525,6 @@ fn report_queue_error(topic: &str, queue_id: i32, result: Result<(), StoreError>
     }
 }
 
-fn total_size(records: &[StateLogConsumeQueueEntry]) -> u64 {
+fn total_size(records: &[StateRecordEntry]) -> u64 {
     records.iter().map(|record| u64::from(record.size)).sum()
 }

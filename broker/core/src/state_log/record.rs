@@ -12,12 +12,12 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use store::{LightQueueMap, ReadError, TimerDeliveryProgress};
 
-use super::interrupted::DelayedDeliveryIntentRecord;
+use super::interrupted::DeliveryIntent;
 use crate::client::rebalance_lock::QueueLockStateLogRow;
 use crate::forks::ForkRow;
-use crate::lite::LiteSubscriptionStateLogRow;
-use crate::metadata::changes::SubscriptionGroupStateLogRow;
-use crate::metadata::offset::{ConsumerOffsetStateLogRow, StateLogOffsetTable};
+use crate::lite::LiteSubscriptionRow;
+use crate::metadata::changes::SubscriptionGroupRow;
+use crate::metadata::offset::{ConsumerOffsetRow, StateLogOffsetTable};
 
 const VERSION: u8 = 3;
 /// The body of a record without rows, which does not change the state.
@@ -59,10 +59,10 @@ pub(super) enum StateLogRow {
     /// Created or changed topics.
     Topics(Vec<TopicConfig>),
     /// Created or changed consumer groups.
-    Groups(Vec<SubscriptionGroupStateLogRow>),
+    Groups(Vec<SubscriptionGroupRow>),
     /// Users, encrypted by [`super::AclUserRecordCipher`].
     Users(String),
-    Offsets(ConsumerOffsetStateLogRow),
+    Offsets(ConsumerOffsetRow),
     RequestMode(SetMessageRequestModeRequestBody),
     /// Messages of the level below this queue offset are delivered.
     DelayLevel {
@@ -70,7 +70,7 @@ pub(super) enum StateLogRow {
         offset: i64,
     },
     Timers(TimerDeliveryProgress),
-    /// See [`DelayedDeliveryIntentRecord::source_phy_offsets`].
+    /// See [`DeliveryIntent::source_phy_offsets`].
     Delivering(Vec<u64>),
     /// Only in snapshots: positions of waiting messages that are delivered, although the progress
     /// may not include them.
@@ -100,7 +100,7 @@ pub(super) enum StateLogRow {
         offsets: OffsetsByLightQueueName,
     },
     QueueLock(QueueLockStateLogRow),
-    LiteSubscriptions(LiteSubscriptionStateLogRow),
+    LiteSubscriptions(LiteSubscriptionRow),
     Forks(ForkRow),
     /// The last row of a snapshot.
     SnapshotEnd {
@@ -288,14 +288,14 @@ pub(crate) fn fuzz(body: &[u8]) {
 
 /// The delivery progress of delayed messages, both with delay levels and with timers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DelayLevelAndTimerProgress {
+pub struct DelayProgress {
     /// The next queue offset to deliver, by delay level.
     pub offset_by_level: BTreeMap<i32, i64>,
     /// The progress of timer messages; `None` if this value does not include it.
     pub timers: Option<TimerDeliveryProgress>,
 }
 
-impl DelayLevelAndTimerProgress {
+impl DelayProgress {
     pub fn of_levels(levels: impl IntoIterator<Item = (i32, i64)>) -> Self {
         Self {
             offset_by_level: levels.into_iter().collect(),
@@ -335,7 +335,7 @@ impl DelayLevelAndTimerProgress {
 #[derive(Debug, Default)]
 pub(super) struct MergedMetadataChanges {
     pub(super) topics: BTreeMap<String, Option<TopicConfig>>,
-    pub(super) groups: BTreeMap<String, Option<SubscriptionGroupStateLogRow>>,
+    pub(super) groups: BTreeMap<String, Option<SubscriptionGroupRow>>,
 }
 
 /// The result of a sequence of rows: the deletions, and the last value of everything that was not
@@ -350,12 +350,12 @@ pub(super) struct MergedStateLogChanges {
     /// Changes of locks, in their order.
     pub(super) locks: Vec<QueueLockStateLogRow>,
     /// Changes of subscriptions to lite topics, in their order.
-    pub(super) lite_subscriptions: Vec<LiteSubscriptionStateLogRow>,
+    pub(super) lite_subscriptions: Vec<LiteSubscriptionRow>,
     /// Rows about forks, in their order.
     pub(super) forks: Vec<ForkRow>,
-    pub(super) progress: DelayLevelAndTimerProgress,
+    pub(super) progress: DelayProgress,
     /// The last row, if it begins a batch of due messages.
-    pub(super) unfinished_delivery_intent: Option<DelayedDeliveryIntentRecord>,
+    pub(super) unfinished_delivery_intent: Option<DeliveryIntent>,
     /// See [`StateLogRow::Delivered`].
     pub(super) delivered_delayed_phy_offsets: Vec<u64>,
     /// Position of the last record with a [barrier](StateLogRow::is_barrier).
@@ -380,7 +380,7 @@ impl MergedStateLogChanges {
         match row {
             StateLogRow::Delivering(source_phy_offsets) => {
                 let phy_offset = record_position;
-                self.unfinished_delivery_intent = Some(DelayedDeliveryIntentRecord {
+                self.unfinished_delivery_intent = Some(DeliveryIntent {
                     phy_offset,
                     source_phy_offsets,
                 });
@@ -454,7 +454,7 @@ mod tests {
     #[test]
     fn the_encoding_is_stable() {
         let rows = [
-            StateLogRow::Offsets(ConsumerOffsetStateLogRow {
+            StateLogRow::Offsets(ConsumerOffsetRow {
                 group: "G".to_owned(),
                 topic: "T".to_owned(),
                 queues: vec![(0, Some(5)), (1, None)],
@@ -508,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn another_format_is_told_from_damage() {
+    fn another_format_version_is_distinguished_from_corruption() {
         assert_eq!(decode(b"\x04{}"), Err(StateLogRecordError::NewerVersion(4)));
         assert_eq!(
             decode(b"\x01"),

@@ -7,14 +7,10 @@ use std::time::Duration;
 
 use protocol::body::SetMessageRequestModeRequestBody;
 use protocol::message::{property, push_property};
-use store::{
-    AppendPriorityOnFullDisk, AppendResult, AppendedRecord, PutError, PutMessage, TagsCode,
-};
+use store::{AppendPriority, AppendResult, AppendedRecord, PutError, PutMessage, TagsCode};
 
 use super::record::{self, ITEMS_PER_ROW, StateLogRecordEncoder, StateLogRecordKind, StateLogRow};
-use super::{
-    DelayLevelAndTimerProgress, FLUSH_TIMEOUT, StateLog, StateLogInner, StateLogMetadataManagers,
-};
+use super::{DelayProgress, FLUSH_TIMEOUT, StateLog, StateLogInner, StateLogMetadataManagers};
 use crate::metadata::topic::STATE_TOPIC;
 
 /// Maximum size of a record's body, unless a single row is larger.
@@ -135,7 +131,7 @@ impl StateLog {
 
     /// Records delivery progress that did not involve appending a message. The next [`Self::tick`]
     /// logs it.
-    pub fn note_progress(&self, progress: &DelayLevelAndTimerProgress) {
+    pub fn note_progress(&self, progress: &DelayProgress) {
         let mut inner = self.inner.lock();
         if self.is_writer() {
             inner.delay_progress.merge(progress);
@@ -151,10 +147,10 @@ impl StateLog {
     /// appended then.
     pub fn append_delivery(
         &self,
-        priority: AppendPriorityOnFullDisk,
+        priority: AppendPriority,
         messages: &[PutMessage<'_>],
         sources: Vec<u64>,
-        progress: &DelayLevelAndTimerProgress,
+        progress: &DelayProgress,
     ) -> Result<AppendResult, PutError> {
         let mut inner = self.inner.lock();
         self.prepare_append(&mut inner)?;
@@ -163,7 +159,7 @@ impl StateLog {
         let encode = |rows: &[StateLogRow]| record::encode(rows, usize::MAX).concat();
         let intent =
             (!self.store.is_raft_log()).then(|| encode(&[StateLogRow::Delivering(sources)]));
-        let body = encode(&progress.rows_since(&DelayLevelAndTimerProgress::default()));
+        let body = encode(&progress.rows_since(&DelayProgress::default()));
         let kind = StateLogRecordKind::Changes;
         let appended = self.append(priority, intent.as_deref(), messages, kind, &body)?;
 
@@ -366,8 +362,7 @@ impl StateLog {
         // Check for room first: a partial snapshot would be useless, and would take the disk space
         // that consumers need.
         let size = || bodies.iter().map(Vec::len).sum();
-        self.store
-            .check_writable(AppendPriorityOnFullDisk::Essential, size)?;
+        self.store.check_writable(AppendPriority::Essential, size)?;
 
         let mut snapshot_range = None::<Range<u64>>;
         let mut snapshot_bytes = 0;
@@ -421,11 +416,7 @@ impl StateLog {
             encoder.extend(metadata.snapshot_rows(self.row_limit()));
         }
 
-        encoder.extend(
-            inner
-                .delay_progress
-                .rows_since(&DelayLevelAndTimerProgress::default()),
-        );
+        encoder.extend(inner.delay_progress.rows_since(&DelayProgress::default()));
         let modes = self.request_modes.rows();
         encoder.extend(modes.into_iter().map(StateLogRow::RequestMode));
         self.snapshot_delivered_messages(log_start, &mut encoder);
@@ -537,7 +528,7 @@ impl StateLog {
         };
 
         loop {
-            let appended = self.append(AppendPriorityOnFullDisk::Essential, None, &[], kind, body);
+            let appended = self.append(AppendPriority::Essential, None, &[], kind, body);
             self.store.drive();
             if retries_left == 0 || !matches!(appended, Err(PutError::Busy(_))) {
                 return appended;
@@ -553,7 +544,7 @@ impl StateLog {
     /// state record that precedes the messages.
     fn append(
         &self,
-        priority: AppendPriorityOnFullDisk,
+        priority: AppendPriority,
         intent: Option<&[u8]>,
         messages: &[PutMessage<'_>],
         kind: StateLogRecordKind,

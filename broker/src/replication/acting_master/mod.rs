@@ -23,10 +23,7 @@ use broker_core::node::role::ReplicaRole;
 use broker_core::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal};
 use remoting::RemotingClient;
 
-use self::rule::{
-    ActingMasterDecision, ActingMasterDecisionInputs, GroupMemberAddressesByBrokerId,
-    MasterAbsenceTracker,
-};
+use self::rule::{ActingMasterDecision, MasterAbsenceTracker, MemberAddresses, SlaveView};
 use self::sender::RemoteEscapeSender;
 use crate::master_services::MasterOnlyServices;
 use crate::replication::ha::metadata_sync;
@@ -57,7 +54,7 @@ impl Service for SlaveActingMasterService {
         match self.tracker.step(&view, members) {
             ActingMasterDecision::Begin(members) => self.begin(&view, members),
             ActingMasterDecision::End => self.end(),
-            ActingMasterDecision::GoOn => {}
+            ActingMasterDecision::NoChange => {}
         }
         ServiceNextStepSchedule::After(milliseconds(
             self.state.node.config().broker_heartbeat_interval,
@@ -87,7 +84,7 @@ impl SlaveActingMasterService {
     }
 
     /// Collects what this slave currently knows about its master.
-    fn view(&self) -> ActingMasterDecisionInputs {
+    fn view(&self) -> SlaveView {
         let BrokerState {
             node,
             metadata_sync,
@@ -98,7 +95,7 @@ impl SlaveActingMasterService {
         let config = node.config();
         let role = node.role.current();
 
-        ActingMasterDecisionInputs {
+        SlaveView {
             now: node.clock.monotonic(),
             broker_id: role.broker_id,
             is_acting_master_enabled: config.enable_slave_acting_master
@@ -113,16 +110,13 @@ impl SlaveActingMasterService {
 
     /// The members of the group, merged from all name servers that respond, because each of them
     /// may lack some. Returns `None` if no name server responds.
-    fn members(
-        state: &BrokerState,
-        client: &RemotingClient,
-    ) -> Option<GroupMemberAddressesByBrokerId> {
+    fn members(state: &BrokerState, client: &RemotingClient) -> Option<MemberAddresses> {
         let config = state.node.config();
         let admin = AdminClient::new(client.clone(), config.namesrv_addr.clone())
             .with_timeout(NAMESRV_TIMEOUT);
 
         state.pools.admin_requests.wait(async {
-            let mut members: Option<GroupMemberAddressesByBrokerId> = None;
+            let mut members: Option<MemberAddresses> = None;
             for name_server in admin.name_server_addresses().await.ok()? {
                 // Name servers of 4.x do not know the request for the members of one group (901).
                 if let Ok(mut cluster) = admin.cluster_info_of(&name_server.to_string()).await {
@@ -136,11 +130,7 @@ impl SlaveActingMasterService {
     }
 
     /// Begins to act for the master, unless the master has returned in the meantime.
-    fn begin(
-        &self,
-        view: &ActingMasterDecisionInputs,
-        mut members: GroupMemberAddressesByBrokerId,
-    ) {
+    fn begin(&self, view: &SlaveView, mut members: MemberAddresses) {
         members.remove(&view.broker_id);
         let other_addresses: Vec<String> = members.into_values().collect();
         // Take over the progress of any other slave that has acted for the master until now.

@@ -8,11 +8,11 @@ use std::time::Duration;
 const MASTER_RETURN_GRACE: Duration = Duration::from_secs(30);
 
 /// The registered members of the group: address by broker id.
-pub(super) type GroupMemberAddressesByBrokerId = BTreeMap<i64, String>;
+pub(super) type MemberAddresses = BTreeMap<i64, String>;
 
 /// What a slave knows at a moment. Times are those of the monotonic clock.
 #[derive(Clone, Debug)]
-pub(super) struct ActingMasterDecisionInputs {
+pub(super) struct SlaveView {
     pub(super) now: Duration,
     pub(super) broker_id: i64,
     /// Whether both `enableSlaveActingMaster` and `enableRemoteEscape` are set.
@@ -29,11 +29,11 @@ pub(super) struct ActingMasterDecisionInputs {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ActingMasterDecision {
     /// Begin to act for the master. Contains the members of the group.
-    Begin(GroupMemberAddressesByBrokerId),
+    Begin(MemberAddresses),
     /// Stop acting.
     End,
     /// Change nothing.
-    GoOn,
+    NoChange,
 }
 
 /// Remembers how long the master has been gone, and whether this slave acts for it.
@@ -48,8 +48,8 @@ impl MasterAbsenceTracker {
     /// answers. It is called only if the response matters.
     pub(super) fn step(
         &mut self,
-        view: &ActingMasterDecisionInputs,
-        members: impl FnOnce() -> Option<GroupMemberAddressesByBrokerId>,
+        view: &SlaveView,
+        members: impl FnOnce() -> Option<MemberAddresses>,
     ) -> ActingMasterDecision {
         let is_master_returning = view
             .master_returned_at
@@ -61,15 +61,15 @@ impl MasterAbsenceTracker {
 
         let absent_since = *self.absent_since.get_or_insert(view.now);
         if view.now.saturating_sub(absent_since) < view.master_absence_timeout {
-            return ActingMasterDecision::GoOn;
+            return ActingMasterDecision::NoChange;
         }
 
         match members() {
             // This slave may be the only one that the name servers do not reach.
-            None => ActingMasterDecision::GoOn,
+            None => ActingMasterDecision::NoChange,
             // Only the registered member with the smallest id acts.
             Some(members) if members.keys().next() != Some(&view.broker_id) => self.end(),
-            Some(_) if self.is_acting_master => ActingMasterDecision::GoOn,
+            Some(_) if self.is_acting_master => ActingMasterDecision::NoChange,
             Some(members) => {
                 self.is_acting_master = true;
                 ActingMasterDecision::Begin(members)
@@ -81,7 +81,7 @@ impl MasterAbsenceTracker {
         if std::mem::take(&mut self.is_acting_master) {
             ActingMasterDecision::End
         } else {
-            ActingMasterDecision::GoOn
+            ActingMasterDecision::NoChange
         }
     }
 }
@@ -92,18 +92,13 @@ mod tests {
 
     /// One step of a scenario: the time in seconds, a change to the slave's view, the broker ids
     /// that the name servers return, and the expected decision.
-    type ScenarioStep<'a> = (
-        u64,
-        fn(&mut ActingMasterDecisionInputs),
-        Option<&'a [i64]>,
-        &'a str,
-    );
+    type ScenarioStep<'a> = (u64, fn(&mut SlaveView), Option<&'a [i64]>, &'a str);
 
     /// Runs the steps of a scenario for the slave with the id 1.
     fn story(steps: &[ScenarioStep<'_>]) {
         let mut watch = MasterAbsenceTracker::default();
         for (second, change, ids, expected) in steps {
-            let mut view = ActingMasterDecisionInputs {
+            let mut view = SlaveView {
                 now: Duration::from_secs(*second),
                 broker_id: 1,
                 is_acting_master_enabled: true,
@@ -116,15 +111,15 @@ mod tests {
             let done = match watch.step(&view, || members) {
                 ActingMasterDecision::Begin(_) => "begin",
                 ActingMasterDecision::End => "end",
-                ActingMasterDecision::GoOn => "",
+                ActingMasterDecision::NoChange => "",
             };
             assert_eq!(done, *expected, "second {second}");
         }
     }
 
-    fn alone(_: &mut ActingMasterDecisionInputs) {}
+    fn alone(_: &mut SlaveView) {}
 
-    fn with_master(view: &mut ActingMasterDecisionInputs) {
+    fn with_master(view: &mut SlaveView) {
         view.has_master = true;
     }
 
@@ -151,7 +146,7 @@ mod tests {
         ]);
         let mut watch = MasterAbsenceTracker::default();
 
-        let view = |second, broker_id| ActingMasterDecisionInputs {
+        let view = |second, broker_id| SlaveView {
             now: Duration::from_secs(second),
             broker_id,
             is_acting_master_enabled: true,
@@ -163,7 +158,7 @@ mod tests {
         let ids = |ids: &[i64]| Some(ids.iter().map(|id| (*id, String::new())).collect());
         assert_eq!(
             watch.step(&view(0, 2), || ids(&[1, 2])),
-            ActingMasterDecision::GoOn
+            ActingMasterDecision::NoChange
         );
         assert!(matches!(
             watch.step(&view(1, 2), || ids(&[2, 3])),
@@ -187,8 +182,8 @@ mod tests {
     }
 
     #[test]
-    fn a_returning_master_ends_it_before_it_is_registered() {
-        fn returned(view: &mut ActingMasterDecisionInputs) {
+    fn a_returning_master_stops_the_acting_master_before_it_registers() {
+        fn returned(view: &mut SlaveView) {
             view.master_returned_at = Some(Duration::from_secs(12));
         }
         story(&[
@@ -203,8 +198,8 @@ mod tests {
     }
 
     #[test]
-    fn nothing_happens_while_the_keys_are_not_set() {
-        fn off(view: &mut ActingMasterDecisionInputs) {
+    fn a_slave_does_not_act_while_acting_master_is_disabled() {
+        fn off(view: &mut SlaveView) {
             view.is_acting_master_enabled = false;
         }
         story(&[

@@ -14,7 +14,7 @@ use runtime::sync::Mutex;
 use runtime::task::Handle;
 use tokio::time::Instant;
 
-use crate::append::remote::{RemoteEscapeDestination, destinations, request};
+use crate::append::remote::{EscapeDestination, destinations, request};
 
 /// Limit for one attempt to send a message (upstream `EscapeBridge.SEND_TIMEOUT`).
 const SEND_TIMEOUT: Duration = Duration::from_secs(3);
@@ -44,7 +44,7 @@ pub(super) struct RemoteEscapeSender {
     runtime: Handle,
     broker_name: String,
     default_producer_group: String,
-    cached_destinations_by_topic: Mutex<HashMap<String, (Instant, Vec<RemoteEscapeDestination>)>>,
+    cached_destinations_by_topic: Mutex<HashMap<String, (Instant, Vec<EscapeDestination>)>>,
 }
 
 impl RemoteEscapeSender {
@@ -67,10 +67,7 @@ impl RemoteEscapeSender {
     }
 
     /// The queues on other masters that can store messages of a topic, from the cache if possible.
-    async fn find_destinations(
-        &self,
-        topic: &str,
-    ) -> Result<Vec<RemoteEscapeDestination>, AdminError> {
+    async fn find_destinations(&self, topic: &str) -> Result<Vec<EscapeDestination>, AdminError> {
         let cached_route = self.cached_destinations_by_topic.lock().get(topic).cloned();
         if let Some((fetched_at, cached_destinations)) = cached_route
             && fetched_at.elapsed() < ROUTE_TTL
@@ -94,7 +91,7 @@ impl RemoteEscapeSender {
     async fn send_one(
         &self,
         message: &EscapeMessage<'_>,
-        destinations: &[RemoteEscapeDestination],
+        destinations: &[EscapeDestination],
     ) -> Result<(), EscapeError> {
         let mut last_error = None;
         for destination in destinations {

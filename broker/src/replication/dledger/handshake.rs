@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn greetings_survive_the_wire() {
+    fn greetings_round_trip() {
         for channel in RaftChannelKind::ALL {
             let mut bytes = encode(&identity(), channel);
             assert_eq!(read(&bytes), Some((identity(), channel)));
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fact_that_nobody_knows_yet_is_passed_over_and_a_missing_one_is_not() {
+    fn an_unknown_field_is_skipped_and_a_missing_field_is_rejected() {
         let bytes = encode(&identity(), RaftChannelKind::Control);
         let facts = &bytes[HEAD..];
         let more = [facts, &[200, 3, 1, 2, 3]].concat();
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_member_is_told_by_its_first_bytes() {
+    fn an_invalid_greeting_is_rejected_by_its_head() {
         let head = |bytes: &[u8]| length(bytes[..HEAD].try_into().unwrap());
         assert!(head(b"GET / HTTP/1.1").is_err());
         let mut bytes = encode(&identity(), RaftChannelKind::Control);

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_that_comes_round_does_not_hang() {
+    fn a_thread_that_keeps_looping_is_not_stalled() {
         let watchdog = RaftDriverWatchdog::new(Duration::MAX);
         watchdog.beat();
         assert!(!watchdog.is_stalled());

@@ -12,7 +12,7 @@ use broker_raft::entry::{
     HardState, HardStateStore, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog,
     RaftLogCompactionPoint,
 };
-use broker_raft::gate::{RaftProposalIndexAssigner, RaftProposalRejection};
+use broker_raft::gate::{RaftProposalGate, RaftProposalRejection};
 use remoting::LogThrottle;
 use runtime::descriptors::retry_on_shortage;
 use store::{
@@ -301,7 +301,7 @@ impl RaftEntryLog for RaftCommitLog {
 
 /// Assigns each frame of the send path its index in the group's log.
 pub(super) struct RaftEntryIndexAssigner {
-    pub(super) gate: Arc<RaftProposalIndexAssigner>,
+    pub(super) gate: Arc<RaftProposalGate>,
     pub(super) wake_raft_driver: Box<dyn Fn() + Send + Sync>,
 }
 
@@ -497,7 +497,7 @@ mod tests {
     /// The other members may have committed more than this member has on disk. Losing that in a
     /// power cut must not make the member suspect a loss of acknowledged entries.
     #[test]
-    fn no_more_is_said_to_be_committed_than_this_member_promised_itself() {
+    fn the_saved_commit_position_is_limited_to_the_persisted_log() {
         let dir = tempfile::tempdir().unwrap();
         let hard = saved(dir.path(), true).hard_state;
         for flushed in [false, true] {
@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_in_memory_only_is_lost_with_the_machine_whatever_the_flush_mode_is_now() {
+    fn unflushed_entries_may_be_lost_in_a_reboot_whatever_the_current_flush_mode() {
         let dir = tempfile::tempdir().unwrap();
         let lost = |saved: &PersistedRaftState, stop| saved.may_have_lost(stop, 5000);
         let mut asynchronous = saved(dir.path(), false);
@@ -542,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_ends_before_what_was_committed_has_lost_something() {
+    fn a_log_that_ends_before_the_committed_position_has_lost_entries() {
         let dir = tempfile::tempdir().unwrap();
         for flushed in [false, true] {
             let saved = saved(dir.path(), flushed);
@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_state_is_refused_and_none_is_none() {
+    fn a_corrupted_state_file_is_an_error_and_a_missing_one_is_not() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(RaftStateFile::load(dir.path()).unwrap(), None);
         saved(dir.path(), false);

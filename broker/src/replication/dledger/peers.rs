@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_segments_of_another_size_is_not_listened_to_until_they_are_alike() {
+    fn a_peer_with_another_segment_size_is_rejected_until_the_sizes_match() {
         let peers = RaftPeerIdentities::new(member(1, 1 << 20, true));
         assert_eq!(peers.record_handshake(&member(2, 1 << 20, true)), Ok(()));
         assert_eq!(peers.config_mismatch(), None);
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_who_call_the_members_are_remembered() {
+    fn real_members_are_remembered_despite_many_unknown_callers() {
         let peers = RaftPeerIdentities::new(member(1, 1 << 20, true));
         for id in (2..5).chain(1_000..2_000) {
             assert_eq!(peers.record_handshake(&member(id, 1 << 20, true)), Ok(()));
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn who_syncs_otherwise_belongs_to_the_group_all_the_same() {
+    fn a_peer_with_another_flush_mode_is_accepted() {
         let peers = RaftPeerIdentities::new(member(1, 1 << 20, true));
         assert_eq!(peers.record_handshake(&member(2, 1 << 20, false)), Ok(()));
         assert_eq!(peers.flush(1), Some("SYNC_FLUSH"));

@@ -24,7 +24,7 @@ use broker_core::node::settings::{DLedgerConfig, display_name, name_of};
 use broker_raft::entry::{
     HardState, Membership, RaftEntryLog as _, RaftMemberDataLossState, RaftMembershipChange,
 };
-use broker_raft::gate::RaftProposalIndexAssigner;
+use broker_raft::gate::RaftProposalGate;
 use broker_raft::member::{
     LeaderIneligibility, RaftAdminRequestError, RaftMember, RaftMemberError, RaftPendingActions,
     RaftRole, RaftRoleState, RaftSettings, RaftStatus, TICK_MS, stall_timeout,
@@ -570,8 +570,8 @@ fn saturating_i64(value: u64) -> i64 {
 fn install_store_hooks(
     store: &MessageStore,
     inbox: &Arc<RaftDriverInbox>,
-) -> Arc<RaftProposalIndexAssigner> {
-    let gate = Arc::new(RaftProposalIndexAssigner::new(MAX_UNCOMMITTED_BYTES));
+) -> Arc<RaftProposalGate> {
+    let gate = Arc::new(RaftProposalGate::new(MAX_UNCOMMITTED_BYTES));
     let append_inbox = Arc::clone(inbox);
     store.set_frame_append_hook(Arc::new(RaftEntryIndexAssigner {
         gate: Arc::clone(&gate),
@@ -589,7 +589,7 @@ fn open_member(
     broker: &BrokerState,
     prepared: &DLedgerStartupState,
     config: &DLedgerConfig,
-    gate: Arc<RaftProposalIndexAssigner>,
+    gate: Arc<RaftProposalGate>,
     sync_flush: bool,
 ) -> io::Result<(RaftMember<RaftCommitLog, RaftStateFile>, Arc<AtomicU64>)> {
     let store = &broker.store;
@@ -881,7 +881,7 @@ impl RaftDriver {
         if actions.was_log_reset
             && let Some(broker) = self.broker.upgrade()
         {
-            broker.metadata_sync.set_filling(true);
+            broker.metadata_sync.set_initial_copy(true);
         }
 
         if let Some(commit) = actions.new_commit {
@@ -978,7 +978,7 @@ impl RaftDriver {
     /// Responds with "outcome unknown" to the send requests whose messages are not committed.
     fn mark_pending_unknown(&self) {
         if let Some(broker) = self.broker.upgrade() {
-            broker.mark_unknown_behind(self.client_visible_phy_offset.load(Ordering::Acquire));
+            broker.mark_unknown_after(self.client_visible_phy_offset.load(Ordering::Acquire));
         }
     }
 

@@ -948,7 +948,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_is_told() {
+    fn a_panic_in_a_transport_task_is_reported() {
         let one = member(1, None, None).knows(&[UNBEARABLE]);
         greet(&mut open(&one), UNBEARABLE, RaftChannelKind::Control);
         one.hears(&RecordedEvent::Failed);
@@ -1012,7 +1012,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_listened_to_holds_up_nobody_else() {
+    fn an_exhausted_receive_budget_does_not_block_other_connections() {
         let one = member(1, Some(2), None);
         let two = member(2, None, None);
         let three = member(3, None, None);
@@ -1082,7 +1082,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_connection_takes_the_place_of_the_older_and_nobody_is_lost() {
+    fn a_newer_connection_replaces_the_older_without_losing_the_peer() {
         let one = member(1, None, None).knows(&[2]);
         let mut older = open(&one);
         let mut newer = open(&one);
@@ -1133,7 +1133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_comes_again_and_again_is_heard_each_time() {
+    fn messages_arrive_after_each_of_many_reconnects() {
         let one = member(1, None, None).knows(&[2]);
         let mut held = Vec::new();
         for _ in 0..4 * MAX_PENDING_HANDSHAKES {
@@ -1154,7 +1154,7 @@ mod tests {
     }
 
     #[test]
-    fn who_says_nothing_or_nothing_sensible_is_not_listened_to_for_long() {
+    fn silent_and_invalid_connections_are_closed() {
         let one = member(1, None, None).knows(&[2]);
         let mut silent: Vec<StdStream> = (0..2 * MAX_PENDING_HANDSHAKES)
             .map(|_| open(&one))
@@ -1208,7 +1208,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_refused_is_not_listened_to_and_strangers_are_few() {
+    fn rejected_peers_are_disconnected_and_unknown_peers_are_limited() {
         let one = member(1, None, Some(3)).knows(&[2, 3]);
         let mut refused = open(&one);
         greet(&mut refused, 3, RaftChannelKind::Control);
@@ -1238,7 +1238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_is_gone_is_found_out() {
+    fn a_dead_peer_is_detected() {
         let one = member(1, None, None);
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -1256,7 +1256,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_many_warnings_is_given() {
+    fn repeated_warnings_are_throttled() {
         let rarely = WarningThrottle::default();
         assert_eq!(rarely.due(), Some(0));
         assert_eq!(rarely.due(), None);

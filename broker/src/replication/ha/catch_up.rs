@@ -15,7 +15,7 @@ use std::time::Duration;
 use admin::AdminClient;
 use broker_core::BrokerState;
 use broker_core::leadership::{Leadership, RoleAfterStepDown};
-use broker_core::node::role::{ReplicaRole, ReplicaRoleAndMasterInfo};
+use broker_core::node::role::{ReplicaRole, RoleState};
 use config::broker::{BrokerConfig, BrokerRole};
 use futures::future::join_all;
 use remoting::RemotingClient;
@@ -24,11 +24,9 @@ use store::{LastShutdown, MessageStore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::divergence::{
-    self, CommitLogComparison, PeerCommitLogChecksumClient, SlaveLogComparisonResult, is_empty,
-};
+use super::divergence::{self, CommitLogComparison, PeerLogClient, SlaveLogComparison, is_empty};
 use super::error::ReplicationError;
-use super::peer::{self, PeerBrokerReplicationInfo};
+use super::peer::{self, PeerReplicationInfo};
 use super::protocol::HaStreamStartPosition;
 use super::{HaContext, InSyncReplicaPolicy, TICK, metadata_sync, missing_log, slave};
 
@@ -48,7 +46,7 @@ const NAMESRV_TIMEOUT: Duration = Duration::from_secs(2);
 /// Whether a master must poll its slaves before it serves. It does so even after a clean shutdown:
 /// it then has all messages that it acknowledged, but not the offsets that consumers have committed
 /// to its slaves since. Somebody may also have restored an older copy of the volume.
-pub(super) fn is_needed(config: &BrokerConfig, role: &ReplicaRoleAndMasterInfo) -> bool {
+pub(super) fn is_needed(config: &BrokerConfig, role: &RoleState) -> bool {
     role.role == ReplicaRole::Master
         && !config.enable_dleger_commit_log
         && !config.namesrv_addr.is_empty()
@@ -122,7 +120,7 @@ struct SlavePoll {
     /// by others. Their progress is not copied, because it would skip the new records.
     diverged_slaves: Vec<String>,
     /// The main address and the response of the RocketCluster slave with the longest matching log.
-    longest_log_slave: Option<(String, PeerBrokerReplicationInfo)>,
+    longest_log_slave: Option<(String, PeerReplicationInfo)>,
     has_log_comparison_error: bool,
     last_error: Option<ReplicationError>,
 }
@@ -142,19 +140,19 @@ impl SlavePoll {
     }
 
     /// Records how the log of the slave at `address` compares with this broker's log.
-    fn record_comparison(&mut self, address: String, comparison: SlaveLogComparisonResult) {
+    fn record_comparison(&mut self, address: String, comparison: SlaveLogComparison) {
         match comparison {
             // An Apache slave cannot return messages. It is enough that it responds.
-            SlaveLogComparisonResult::Stock => {
+            SlaveLogComparison::Stock => {
                 self.responding_slaves += 1;
                 self.apache_slaves.push(address);
             }
-            SlaveLogComparisonResult::Diverged => {
+            SlaveLogComparison::Diverged => {
                 self.responding_slaves += 1;
                 self.rocketcluster_slaves.push(address.clone());
                 self.diverged_slaves.push(address);
             }
-            SlaveLogComparisonResult::Matching(info) => {
+            SlaveLogComparison::Matching(info) => {
                 self.responding_slaves += 1;
                 self.rocketcluster_slaves.push(address.clone());
                 let is_longest = self
@@ -165,7 +163,7 @@ impl SlavePoll {
                     self.longest_log_slave = Some((address, *info));
                 }
             }
-            SlaveLogComparisonResult::Unknown(error) => {
+            SlaveLogComparison::Unknown(error) => {
                 tracing::warn!(address, %error, "cannot compare the log with that of a slave");
                 self.rocketcluster_slaves.push(address.clone());
                 self.diverged_slaves.push(address);
@@ -198,7 +196,7 @@ fn may_serve(poll: &SlavePoll, may_lack_messages: bool, may_be_new: bool, is_syn
 pub(super) async fn run(node: &HaContext) {
     let broker = &node.broker;
     let config = &broker.node.settings.raw_config;
-    let role = ReplicaRoleAndMasterInfo::configured(config);
+    let role = RoleState::configured(config);
     if broker.node.role.current().role != ReplicaRole::Undecided || !is_needed(config, &role) {
         return;
     }
@@ -371,7 +369,7 @@ impl<'a> CatchUp<'a> {
     async fn recover_log(
         &mut self,
         address: &str,
-        info: &PeerBrokerReplicationInfo,
+        info: &PeerReplicationInfo,
     ) -> Result<u64, ReplicationError> {
         let node = self.node;
         let previous_end = node.broker.store.written_offset();
@@ -397,7 +395,7 @@ impl<'a> CatchUp<'a> {
     async fn recover_metadata(
         &mut self,
         address: &str,
-        info: &PeerBrokerReplicationInfo,
+        info: &PeerReplicationInfo,
     ) -> Result<(), String> {
         if !self.may_lack_messages || self.has_recovered_metadata {
             return Ok(());
@@ -570,7 +568,7 @@ async fn poll_slaves(node: &HaContext) -> SlavePoll {
 pub(super) async fn prepare_recovery(
     node: &HaContext,
     address: &str,
-    info: &PeerBrokerReplicationInfo,
+    info: &PeerReplicationInfo,
 ) -> Result<bool, ReplicationError> {
     let store = &node.broker.store;
     slave::check_segment_size(store, address, info.segment_size)?;
@@ -579,7 +577,7 @@ pub(super) async fn prepare_recovery(
         return Ok(true);
     }
 
-    let slave_log = PeerCommitLogChecksumClient {
+    let slave_log = PeerLogClient {
         client: &node.client,
         address,
     };
@@ -603,7 +601,7 @@ pub(super) async fn prepare_recovery(
 async fn recover_log_tail(
     node: &HaContext,
     address: &str,
-    info: &PeerBrokerReplicationInfo,
+    info: &PeerReplicationInfo,
 ) -> Result<u64, ReplicationError> {
     let store = &node.broker.store;
     if !prepare_recovery(node, address, info).await? {
@@ -646,7 +644,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_may_serve_after_a_round() {
+    fn whether_a_master_may_serve_depends_on_the_responses_of_its_slaves() {
         let round = |name_server_answered, registered_slaves, responding_slaves| SlavePoll {
             name_server_answered,
             registered_slaves,

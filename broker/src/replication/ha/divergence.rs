@@ -13,7 +13,7 @@ use runtime::task::spawn_blocking;
 use store::MessageStore;
 
 use super::error::ReplicationError;
-use super::peer::{self, MAX_RANGE_BYTES, PeerBrokerReplicationInfo};
+use super::peer::{self, MAX_RANGE_BYTES, PeerReplicationInfo};
 
 /// The number of bytes that are compared at the end of the part that both logs have, and at most at
 /// the beginning of a message.
@@ -33,7 +33,7 @@ pub(super) enum CommitLogComparison {
 }
 
 /// The broker whose log is compared with this broker's log, by asking it for checksums.
-pub(super) struct PeerCommitLogChecksumClient<'a> {
+pub(super) struct PeerLogClient<'a> {
     pub(super) client: &'a RemotingClient,
     pub(super) address: &'a str,
 }
@@ -41,8 +41,8 @@ pub(super) struct PeerCommitLogChecksumClient<'a> {
 /// Compares this broker's log with the log that `info` describes.
 pub(super) async fn compare(
     store: &Arc<MessageStore>,
-    other: &PeerCommitLogChecksumClient<'_>,
-    info: &PeerBrokerReplicationInfo,
+    other: &PeerLogClient<'_>,
+    info: &PeerReplicationInfo,
 ) -> Result<CommitLogComparison, ReplicationError> {
     let low = store.min_phy_offset().max(info.min_phy_offset);
     let high = store.written_offset().min(info.written_offset);
@@ -71,7 +71,7 @@ pub(super) async fn compare(
 /// range grows until it contains part of a message.
 async fn has_same_tail(
     store: &Arc<MessageStore>,
-    other: &PeerCommitLogChecksumClient<'_>,
+    other: &PeerLogClient<'_>,
     low: u64,
     high: u64,
 ) -> Result<bool, ReplicationError> {
@@ -92,7 +92,7 @@ async fn has_same_tail(
 /// equal in both logs.
 async fn last_common_file(
     store: &Arc<MessageStore>,
-    other: &PeerCommitLogChecksumClient<'_>,
+    other: &PeerLogClient<'_>,
     low: u64,
     high: u64,
 ) -> Result<(u64, u64), ReplicationError> {
@@ -116,7 +116,7 @@ async fn last_common_file(
 /// The range must lie within one file.
 async fn last_common_record_end(
     store: &Arc<MessageStore>,
-    other: &PeerCommitLogChecksumClient<'_>,
+    other: &PeerLogClient<'_>,
     from: u64,
     to: u64,
 ) -> Result<u64, ReplicationError> {
@@ -148,8 +148,8 @@ const BLANK: u64 = 8;
 /// be copied again from there.
 pub(super) async fn missing_here(
     store: &Arc<MessageStore>,
-    other: &PeerCommitLogChecksumClient<'_>,
-    info: &PeerBrokerReplicationInfo,
+    other: &PeerLogClient<'_>,
+    info: &PeerReplicationInfo,
 ) -> Result<Option<u64>, ReplicationError> {
     let Some(from) = store.first_missing() else {
         return Ok(None);
@@ -165,7 +165,7 @@ pub(super) async fn missing_here(
 /// ranges before an equal range being equal too.
 async fn last_same_range(
     store: &Arc<MessageStore>,
-    other: &PeerCommitLogChecksumClient<'_>,
+    other: &PeerLogClient<'_>,
     ranges: &[(u64, u64)],
 ) -> Result<Option<usize>, ReplicationError> {
     let mut low = 0;
@@ -184,7 +184,7 @@ async fn last_same_range(
 /// Whether a range has the same checksum in both logs.
 async fn is_same_range(
     store: &Arc<MessageStore>,
-    other: &PeerCommitLogChecksumClient<'_>,
+    other: &PeerLogClient<'_>,
     (from, to): (u64, u64),
 ) -> Result<bool, ReplicationError> {
     let peer_checksums =
@@ -225,11 +225,11 @@ pub(super) fn is_empty(store: &MessageStore) -> bool {
 
 /// How the log of a slave relates to this broker's log. Progress that was made in a different log
 /// would skip messages here.
-pub(super) enum SlaveLogComparisonResult {
+pub(super) enum SlaveLogComparison {
     /// The slave is an Apache RocketMQ broker, whose log cannot be compared.
     Stock,
     /// One log continues the other, or one of them is empty.
-    Matching(Box<PeerBrokerReplicationInfo>),
+    Matching(Box<PeerReplicationInfo>),
     /// Both logs have records, and neither is known to continue the other.
     Diverged,
     /// The slave has described its log, but the comparison has failed.
@@ -242,18 +242,18 @@ pub(super) async fn compare_with_slave(
     broker: &BrokerState,
     client: &RemotingClient,
     address: &str,
-) -> Result<SlaveLogComparisonResult, ReplicationError> {
+) -> Result<SlaveLogComparison, ReplicationError> {
     let Some(info) = peer::fetch_peer_info(client, address).await? else {
-        return Ok(SlaveLogComparisonResult::Stock);
+        return Ok(SlaveLogComparison::Stock);
     };
     // The address of a slave that is gone may belong to another broker by now.
     info.check_group(broker, address)?;
 
     let divergence = has_diverged(&broker.store, client, address, &info).await;
     Ok(match divergence {
-        Ok(false) => SlaveLogComparisonResult::Matching(Box::new(info)),
-        Ok(true) => SlaveLogComparisonResult::Diverged,
-        Err(error) => SlaveLogComparisonResult::Unknown(error),
+        Ok(false) => SlaveLogComparison::Matching(Box::new(info)),
+        Ok(true) => SlaveLogComparison::Diverged,
+        Err(error) => SlaveLogComparison::Unknown(error),
     })
 }
 
@@ -262,7 +262,7 @@ async fn has_diverged(
     store: &Arc<MessageStore>,
     client: &RemotingClient,
     address: &str,
-    info: &PeerBrokerReplicationInfo,
+    info: &PeerReplicationInfo,
 ) -> Result<bool, ReplicationError> {
     if is_empty(store) || info.is_empty() {
         return Ok(false);
@@ -271,18 +271,13 @@ async fn has_diverged(
     let remote = info.segment_size;
     let local = store.segment_size();
     if remote != local {
-        return Err(ReplicationError::RaftPeerSegmentSizeMismatch {
+        return Err(ReplicationError::SegmentSizeMismatch {
             address: address.to_owned(),
             remote,
             local,
         });
     }
 
-    let comparison = compare(
-        store,
-        &PeerCommitLogChecksumClient { client, address },
-        info,
-    )
-    .await?;
+    let comparison = compare(store, &PeerLogClient { client, address }, info).await?;
     Ok(comparison != CommitLogComparison::Same)
 }

@@ -18,8 +18,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::error::ReplicationError;
-use super::failover::ControllerModeFailoverService;
-use super::peer::{self, PeerBrokerReplicationInfo};
+use super::failover::FailoverService;
+use super::peer::{self, PeerReplicationInfo};
 use super::protocol::{HaStreamStartPosition, ReplicaHandshake};
 use super::{HaContext, slave};
 
@@ -35,7 +35,7 @@ const LAST_RETRY: Duration = Duration::from_millis(200);
 const QUIET_OUTAGE: Duration = Duration::from_secs(10);
 
 /// Carries out the roles that the controller assigns, one after the other.
-pub(super) async fn run(node: &HaContext, failover: &ControllerModeFailoverService) {
+pub(super) async fn run(node: &HaContext, failover: &FailoverService) {
     let mut changes = failover.assignment.subscribe();
     loop {
         let assignment = changes.borrow_and_update().clone();
@@ -71,7 +71,7 @@ enum BeginMasterEpochOutcome {
 /// when the assignment has changed.
 struct AssignmentRunner<'a> {
     ha_context: &'a HaContext,
-    failover: &'a ControllerModeFailoverService,
+    failover: &'a FailoverService,
     role_changes: &'a mut watch::Receiver<AssignedReplicaRole>,
 }
 
@@ -179,7 +179,7 @@ impl AssignmentRunner<'_> {
         let failover = self.failover;
         loop {
             while !self.has_successor() {
-                self.unless_reassigned(failover.heartbeat_or_report_handled.notified())
+                self.unless_reassigned(failover.state_refreshed.notified())
                     .await?;
             }
 
@@ -420,7 +420,7 @@ impl AssignmentRunner<'_> {
     async fn align(
         &self,
         address: &str,
-        info: &PeerBrokerReplicationInfo,
+        info: &PeerReplicationInfo,
     ) -> Result<(), ReplicationError> {
         let node = self.ha_context;
         let failover = self.failover;
@@ -430,7 +430,7 @@ impl AssignmentRunner<'_> {
             .member()
             .master_answered(info.epochs.highest(), failover.now());
 
-        let priority = store::AppendPriorityOnFullDisk::Essential;
+        let priority = store::AppendPriority::Essential;
         broker.store.check_writable(priority, || 0)?;
         slave::wait_persisted(node).await?;
         broker.store.hold_confirm();

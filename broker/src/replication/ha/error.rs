@@ -102,7 +102,7 @@ pub(crate) enum ReplicationError {
     #[error(
         "log files of {address} have {remote} bytes and ours have {local}: a slave needs the same mappedFileSizeCommitLog as its master. A new value takes effect only in an empty store"
     )]
-    RaftPeerSegmentSizeMismatch {
+    SegmentSizeMismatch {
         address: String,
         remote: u64,
         local: u64,

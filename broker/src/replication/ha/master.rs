@@ -15,7 +15,7 @@ use std::time::Duration;
 use broker_core::node::role::ReplicaRole;
 use config::broker::BrokerConfig;
 use controller::HEARTBEAT_INTERVAL;
-use controller::in_sync::{SlaveReplicationConnectionId, SyncStateSetTracker};
+use controller::in_sync::{SlaveConnectionId, SyncStateSetTracker};
 use memory::ConnectionTaskSet;
 use remoting::listen::canonical;
 use remoting::tls::MaybeTlsStream;
@@ -25,7 +25,7 @@ use smallvec::SmallVec;
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
-use super::failover::ControllerModeFailoverService;
+use super::failover::FailoverService;
 use super::protocol::{
     HEADER_BYTES, HaStreamStartPosition, ReplicaHandshake, SlaveOffsetReportReader, encode_confirm,
     encode_header, encode_ping,
@@ -236,7 +236,7 @@ async fn serve(context: &HaContext, stream: TcpStream, peer: SocketAddr) {
         release_acks(context);
     }
     if let (Some(failover), Some((epoch, connection_id))) =
-        (context.failover(), slave.master_epoch_and_connection_id)
+        (context.failover(), slave.member_session)
     {
         failover.with_slaves(epoch, |slaves| slaves.disconnect(connection_id));
         failover.refresh();
@@ -246,7 +246,7 @@ async fn serve(context: &HaContext, stream: TcpStream, peer: SocketAddr) {
         Ok(()) => tracing::info!(%peer, "the slave closed its connection"),
         // An election ends all connections, and the in-sync set shows what matters.
         Err(reason)
-            if slave.master_epoch_and_connection_id.is_some()
+            if slave.member_session.is_some()
                 || matches!(reason, HaSlaveDisconnectReason::EpochEnded) =>
         {
             tracing::info!(%peer, %reason, "replication to the slave ended");
@@ -394,7 +394,7 @@ pub(super) struct HaConnection {
     /// In controller mode: the handshake reports that have been received so far.
     partial_handshake_values: Vec<i64>,
     /// In controller mode: the epoch and the connection's id, once the handshake is accepted.
-    master_epoch_and_connection_id: Option<(u64, SlaveReplicationConnectionId)>,
+    member_session: Option<(u64, SlaveConnectionId)>,
     pinged_at: Option<Instant>,
     next_phy_offset: u64,
     send_buffer: Vec<u8>,
@@ -419,7 +419,7 @@ impl HaConnection {
             replica: None,
             reports: SlaveOffsetReportReader::default(),
             partial_handshake_values: Vec::new(),
-            master_epoch_and_connection_id: None,
+            member_session: None,
             pinged_at: None,
             next_phy_offset: 0,
             send_buffer: Vec::new(),
@@ -545,7 +545,7 @@ impl HaConnection {
         let now_ms = broker.node.clock.now_ms();
         let replica = Arc::new(SlaveReplica {
             replica_id: self
-                .master_epoch_and_connection_id
+                .member_session
                 .map(|(_, connection)| connection.replica_id),
             ..SlaveReplica::new(self.peer, position, now_ms)
         });
@@ -564,7 +564,7 @@ impl HaConnection {
     /// echoes of pings. See [`Self::handle_reports`] for fixed roles.
     fn handle_member_reports(
         &mut self,
-        failover: &ControllerModeFailoverService,
+        failover: &FailoverService,
         bytes: &[u8],
     ) -> Result<(), HaSlaveDisconnectReason> {
         let mut reported_position = None;
@@ -579,13 +579,12 @@ impl HaConnection {
             });
         self.last_read_at = Instant::now();
 
-        if self.master_epoch_and_connection_id.is_none()
+        if self.member_session.is_none()
             && self.partial_handshake_values.len() == ReplicaHandshake::REPORTS
         {
             self.accept_member(failover)?;
         }
-        let (Some((epoch, connection)), Some(replica)) =
-            (self.master_epoch_and_connection_id, &self.replica)
+        let (Some((epoch, connection)), Some(replica)) = (self.member_session, &self.replica)
         else {
             return Ok(());
         };
@@ -619,10 +618,7 @@ impl HaConnection {
     }
 
     /// Completes the handshake of a slave in controller mode, and begins its stream.
-    fn accept_member(
-        &mut self,
-        failover: &ControllerModeFailoverService,
-    ) -> Result<(), HaSlaveDisconnectReason> {
+    fn accept_member(&mut self, failover: &FailoverService) -> Result<(), HaSlaveDisconnectReason> {
         let ReplicaHandshake {
             master_epoch: epoch,
             replica_id,
@@ -647,7 +643,7 @@ impl HaConnection {
         let (connection, _) = failover
             .with_slaves(epoch, connect)
             .ok_or(HaSlaveDisconnectReason::EpochEnded)?;
-        self.master_epoch_and_connection_id = Some((epoch, connection));
+        self.member_session = Some((epoch, connection));
 
         self.add_replica(max_phy_offset);
         failover.refresh();
@@ -656,10 +652,7 @@ impl HaConnection {
     }
 
     fn check_epoch(&self) -> Result<(), HaSlaveDisconnectReason> {
-        match (
-            self.ha_context.failover(),
-            self.master_epoch_and_connection_id,
-        ) {
+        match (self.ha_context.failover(), self.member_session) {
             (Some(failover), Some((epoch, _))) if failover.member().tracker(epoch).is_none() => {
                 Err(HaSlaveDisconnectReason::EpochEnded)
             }
@@ -759,10 +752,9 @@ impl HaConnection {
 
     /// Sends a heartbeat if one is due. This comes before data, as in upstream.
     fn heartbeat_if_due(&mut self) {
-        if let (Some(failover), Some((epoch, _))) = (
-            self.ha_context.failover(),
-            self.master_epoch_and_connection_id,
-        ) {
+        if let (Some(failover), Some((epoch, _))) =
+            (self.ha_context.failover(), self.member_session)
+        {
             if let Some(confirm) = failover.confirm_mark(epoch) {
                 self.send_buffer.extend_from_slice(&encode_confirm(confirm));
             }
@@ -862,7 +854,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reading_from_disk_keeps_to_the_rate_over_all_slaves() {
+    fn disk_read_rate_limit_is_shared_by_all_slaves() {
         let now = Instant::now();
         let mut budget = HaDiskReadLimiter::default();
         assert_eq!(budget.take(1 << 30, 0, now), None, "no bound");
@@ -874,7 +866,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slave_in_sync_is_not_held_back_and_none_so_much_that_it_never_arrives() {
+    fn catch_up_rate_spares_in_sync_slaves_and_exceeds_log_growth() {
         let config = BrokerConfig {
             ha_catch_up_bytes_per_second: 1_000,
             ha_max_gap_not_in_sync: 500,

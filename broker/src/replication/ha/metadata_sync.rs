@@ -17,7 +17,7 @@ use std::time::Duration;
 use admin::{AdminClient, AdminError};
 use broker_core::BrokerState;
 use broker_core::delay::timers::PeerBrokerTimerProgress;
-use broker_core::metadata::merge::ConsumerOffsetsByTopicAtGroup;
+use broker_core::metadata::merge::ConsumerOffsetTable;
 use broker_core::metadata::offset::{SlaveOffsetCommit, split_key};
 use broker_core::metadata::topic::{InvalidTopicConfig, TRANS_HALF_TOPIC, check_attributes};
 use broker_core::metadata::users::AclUserTableSnapshot;
@@ -30,16 +30,14 @@ use protocol::body::{
 use protocol::constants::OFFSETS_AFTER_FIELD;
 use protocol::{RemotingCommand, json, request_code, response_code};
 use remoting::{LogThrottle, RemotingClient};
-use store::AppendPriorityOnFullDisk;
+use store::AppendPriority;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::replication::ha::divergence::{SlaveLogComparisonResult, compare_with_slave};
+use crate::replication::ha::divergence::{SlaveLogComparison, compare_with_slave};
 use crate::replication::ha::error::{BrokerGroupMismatch, PeerBrokerRequestError};
-use crate::replication::ha::peer::{
-    self, LocalOffsetsOfEscapedMessages, PeerBrokerReplicationInfo,
-};
+use crate::replication::ha::peer::{self, EscapedMessageOffsets, PeerReplicationInfo};
 use crate::transaction::transaction_check::GROUP as TRANSACTION_GROUP;
 
 /// A field of request 15 and of the response to 43 that upstream does not know: the
@@ -143,7 +141,7 @@ pub(crate) fn request_release(broker: &BrokerState, file: Range<u64>) -> bool {
     let store = &broker.store;
     let state = &broker.metadata_sync;
     let largest_append = || store.config().max_message_size + super::slave::READ_BUFFER_BYTES;
-    let writability = store.check_writable(AppendPriorityOnFullDisk::Essential, largest_append);
+    let writability = store.check_writable(AppendPriority::Essential, largest_append);
     let is_released = file.end <= state.deletable_below_phy_offset.swap(0, Ordering::AcqRel);
 
     if is_released && writability.is_err() {
@@ -194,7 +192,7 @@ struct SlaveSynchronizer {
     client: RemotingClient,
     master_address: String,
     /// The consumer offsets of the master's last response; `None` after the master was unreachable.
-    last_master_consumer_offsets: Option<ConsumerOffsetsByTopicAtGroup>,
+    last_master_consumer_offsets: Option<ConsumerOffsetTable>,
     /// Delay offsets that cannot be applied yet, with the position that the log must reach first.
     pending_delay_offsets: Option<(u64, DelayOffsetSerializeWrapper)>,
     /// Topics that the master does not know either. They are not requested again until the master's
@@ -380,15 +378,12 @@ impl SlaveSynchronizer {
     async fn check_master(
         &self,
         master: &str,
-    ) -> Result<Option<PeerBrokerReplicationInfo>, MetadataSyncError> {
+    ) -> Result<Option<PeerReplicationInfo>, MetadataSyncError> {
         let broker = &self.broker;
         let info = peer::fetch_peer_info(&self.client, master).await?;
         info.iter()
             .try_for_each(|info| info.check_group(broker, master))?;
-        if info
-            .as_ref()
-            .is_some_and(PeerBrokerReplicationInfo::is_undecided)
-        {
+        if info.as_ref().is_some_and(PeerReplicationInfo::is_undecided) {
             return Err(MetadataSyncError::MasterUndecided {
                 address: master.to_owned(),
             });
@@ -443,7 +438,7 @@ impl SlaveSynchronizer {
         // A master that is still starting has not logged the offsets of escaped messages yet.
         let is_master_serving = info.as_ref().is_none_or(|info| info.broker_id == 0);
         if !broker.acting_master.is_acting() && is_master_serving {
-            LocalOffsetsOfEscapedMessages::forget(broker);
+            EscapedMessageOffsets::forget(broker);
         }
 
         let connection = self.client.connection(master).await;
@@ -455,7 +450,7 @@ impl SlaveSynchronizer {
                 self.end_filling(info.confirm_offset).await;
             }
             Some(_) => {}
-            None => broker.metadata_sync.set_filling(false),
+            None => broker.metadata_sync.set_initial_copy(false),
         }
         Ok(())
     }
@@ -471,7 +466,7 @@ impl SlaveSynchronizer {
             .get_or_insert(master_confirmed);
         if self.has_caught_up(target).await {
             self.broker.state_log.tick();
-            self.broker.metadata_sync.set_filling(false);
+            self.broker.metadata_sync.set_initial_copy(false);
             self.initial_sync_end_phy_offset = None;
         }
     }
@@ -564,7 +559,7 @@ impl SlaveSynchronizer {
     async fn follow_state_log(
         &mut self,
         master: &str,
-        info: &PeerBrokerReplicationInfo,
+        info: &PeerReplicationInfo,
     ) -> Result<bool, MetadataSyncError> {
         let broker = Arc::clone(&self.broker);
         self.last_master_consumer_offsets = None;
@@ -589,7 +584,7 @@ impl SlaveSynchronizer {
             &broker,
             &self.client,
             master,
-            &mut ConsumerOffsetsByTopicAtGroup::new(),
+            &mut ConsumerOffsetTable::new(),
         )
         .await?;
         Ok(true)
@@ -686,7 +681,7 @@ async fn push_commits_to_master(
     broker: &BrokerState,
     client: &RemotingClient,
     master: &str,
-    master_offsets: &mut ConsumerOffsetsByTopicAtGroup,
+    master_offsets: &mut ConsumerOffsetTable,
 ) -> Result<(), MetadataSyncError> {
     let position = broker.state_log.read_phy_offset().to_string();
     for commit in broker.metadata.offsets.unsynced_commits(MAX_OWN_COMMITS) {
@@ -746,7 +741,7 @@ async fn push_commits_to_master(
 }
 
 /// The progress of a slave: how far consumers have read, and which waiting messages are delivered.
-struct SlaveConsumeAndDelayProgress {
+struct SlaveProgress {
     slave_address: String,
     offsets: Result<PeerConsumerOffsets, MetadataSyncError>,
     delay_offsets: Result<Option<(u64, DelayOffsetSerializeWrapper)>, MetadataSyncError>,
@@ -758,7 +753,7 @@ async fn fetch_progress(
     broker: &Arc<BrokerState>,
     client: &RemotingClient,
     slaves: &[String],
-) -> Vec<SlaveConsumeAndDelayProgress> {
+) -> Vec<SlaveProgress> {
     let mut tasks = JoinSet::new();
     for slave in slaves {
         let broker = Arc::clone(broker);
@@ -791,7 +786,7 @@ async fn fetch_progress(
             let (offsets, delay_offsets, timers) = tokio::time::timeout(OFFSETS_TIMEOUT, fetch)
                 .await
                 .unwrap_or((Err(MetadataSyncError::Timeout), Ok(None), Ok(None)));
-            SlaveConsumeAndDelayProgress {
+            SlaveProgress {
                 slave_address,
                 offsets,
                 delay_offsets,
@@ -819,7 +814,7 @@ pub(crate) async fn recover_offsets(
 
     let mut tables = Vec::new();
     for response in fetch_progress(broker, client, slaves).await {
-        let SlaveConsumeAndDelayProgress {
+        let SlaveProgress {
             slave_address: slave,
             offsets,
             delay_offsets,
@@ -902,11 +897,9 @@ pub(crate) async fn merge_slave_progress(
 
     let comparisons = slaves.iter().map(|slave| async move {
         match compare_with_slave(broker, client, slave).await {
-            Ok(SlaveLogComparisonResult::Stock | SlaveLogComparisonResult::Matching(_)) => {
-                Some(slave.clone())
-            }
-            Ok(SlaveLogComparisonResult::Diverged) => None,
-            Ok(SlaveLogComparisonResult::Unknown(error)) | Err(error) => {
+            Ok(SlaveLogComparison::Stock | SlaveLogComparison::Matching(_)) => Some(slave.clone()),
+            Ok(SlaveLogComparison::Diverged) => None,
+            Ok(SlaveLogComparison::Unknown(error)) | Err(error) => {
                 tracing::warn!(slave, %error, "acting without the progress of another slave");
                 None
             }
@@ -956,7 +949,7 @@ fn merge_slave_commits(broker: &BrokerState, peer_offsets: ConsumerOffsetSeriali
 pub(super) async fn recover_metadata(
     broker: &Arc<BrokerState>,
     client: &RemotingClient,
-    (slave, info): (&str, &PeerBrokerReplicationInfo),
+    (slave, info): (&str, &PeerReplicationInfo),
     is_volume_lost: bool,
 ) -> Result<(), MetadataSyncError> {
     let log = &broker.state_log;
@@ -1202,7 +1195,7 @@ mod tests {
     use crate::replication::ha::peer::tests::client_with_response;
 
     #[tokio::test]
-    async fn a_busy_broker_is_not_one_without_request_modes() {
+    async fn a_busy_response_is_not_mistaken_for_missing_request_modes() {
         for code in [
             response_code::REQUEST_CODE_NOT_SUPPORTED,
             response_code::SYSTEM_ERROR,

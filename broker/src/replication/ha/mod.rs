@@ -43,7 +43,7 @@ use std::time::Duration;
 
 use ::protocol::body::{HAClientRuntimeInfo, HAConnectionRuntimeInfo, HARuntimeInfo};
 use broker_core::BrokerState;
-use broker_core::node::role::{ReplicaRole, ReplicaRoleAndMasterInfo};
+use broker_core::node::role::{ReplicaRole, RoleState};
 use broker_core::node::settings::BrokerSettings;
 use broker_core::replication::ha_client::SlaveNotReadyReason;
 use broker_core::replication::replicas;
@@ -56,7 +56,7 @@ use store::MessageStore;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::failover::{ControllerModeFailoverService, ReplicaStateFiles};
+pub(crate) use self::failover::{FailoverService, ReplicaStateFiles};
 pub(crate) use self::member_status::{epoch_cache, member_status};
 pub(crate) use self::metrics::write_metrics;
 pub(crate) use self::missing_log::{has_log_source, require_log_copy};
@@ -79,7 +79,7 @@ pub struct HaService {
     /// Growth of the log in the last second, in bytes.
     log_growth_bytes_per_second: AtomicU64,
     /// Set in controller mode.
-    failover: Option<ControllerModeFailoverService>,
+    failover: Option<FailoverService>,
     stop: CancellationToken,
     thread: Mutex<Option<runtime::thread::JoinHandle>>,
 }
@@ -92,9 +92,9 @@ struct CommitLogGrowthNotifier {
 }
 
 /// Decrements the count of waiting tasks when it is dropped.
-struct CommitLogGrowthWaiterGuard<'a>(&'a AtomicUsize);
+struct GrowthWaiterGuard<'a>(&'a AtomicUsize);
 
-impl Drop for CommitLogGrowthWaiterGuard<'_> {
+impl Drop for GrowthWaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -119,7 +119,7 @@ impl CommitLogGrowthNotifier {
         let mut moved = pin!(self.grown.notified());
         moved.as_mut().enable();
         self.waiting_task_count.fetch_add(1, Ordering::Relaxed);
-        let _parked = CommitLogGrowthWaiterGuard(&self.waiting_task_count);
+        let _parked = GrowthWaiterGuard(&self.waiting_task_count);
         fence(Ordering::SeqCst);
         if !ready() {
             moved.await;
@@ -128,7 +128,7 @@ impl CommitLogGrowthNotifier {
 }
 
 impl HaService {
-    pub(crate) fn new(failover: Option<ControllerModeFailoverService>) -> Self {
+    pub(crate) fn new(failover: Option<FailoverService>) -> Self {
         Self {
             failover,
             ..Self::default()
@@ -264,11 +264,8 @@ pub(crate) fn status(broker: &BrokerState) -> HARuntimeInfo {
 
 /// The role with which a broker starts. A master that may have lost messages is `Undecided` until
 /// it has asked its slaves.
-pub(crate) fn initial_role(
-    config: &BrokerConfig,
-    store: &MessageStore,
-) -> ReplicaRoleAndMasterInfo {
-    let mut role = ReplicaRoleAndMasterInfo::configured(config);
+pub(crate) fn initial_role(config: &BrokerConfig, store: &MessageStore) -> RoleState {
+    let mut role = RoleState::configured(config);
     let has_elections = config.enable_controller_mode || config.enable_dleger_commit_log;
     if role.role == ReplicaRole::Slave && !has_elections {
         // An administrator may promote this slave, which cannot know whether it has its master's
@@ -333,7 +330,7 @@ struct HaContext {
 }
 
 impl HaContext {
-    fn failover(&self) -> Option<&ControllerModeFailoverService> {
+    fn failover(&self) -> Option<&FailoverService> {
         self.ha.failover.as_ref()
     }
 }

@@ -55,7 +55,7 @@ const MASTER_ADDRESS: &str = "masterAddress";
 /// A broker's response to HA_PEER_INFO.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct PeerBrokerReplicationInfo {
+pub(super) struct PeerReplicationInfo {
     pub(super) features: u64,
     pub(super) cluster_name: String,
     pub(super) broker_name: String,
@@ -78,22 +78,22 @@ pub(super) struct PeerBrokerReplicationInfo {
     pub(super) epochs: MasterEpochHistory,
     /// Whether the broker is registered with a name server.
     is_registered: bool,
-    #[serde(skip_serializing_if = "LocalOffsetsOfEscapedMessages::is_empty")]
-    pub(super) escaped: LocalOffsetsOfEscapedMessages,
+    #[serde(skip_serializing_if = "EscapedMessageOffsets::is_empty")]
+    pub(super) escaped: EscapedMessageOffsets,
 }
 
 /// The messages that an acting slave has sent to other masters, which its offsets may not reflect
 /// yet.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct LocalOffsetsOfEscapedMessages {
+pub(super) struct EscapedMessageOffsets {
     /// The log positions of delayed messages and timer messages.
     #[serde(rename = "positions")]
     phy_offsets: Vec<u64>,
     half_offsets: Vec<Range<i64>>,
 }
 
-impl LocalOffsetsOfEscapedMessages {
+impl EscapedMessageOffsets {
     fn is_empty(&self) -> bool {
         self.phy_offsets.is_empty() && self.half_offsets.is_empty()
     }
@@ -126,7 +126,7 @@ impl LocalOffsetsOfEscapedMessages {
     }
 }
 
-impl PeerBrokerReplicationInfo {
+impl PeerReplicationInfo {
     fn of(broker: &BrokerState) -> Self {
         let role = broker.node.role.current();
         let store = &broker.store;
@@ -168,7 +168,7 @@ impl PeerBrokerReplicationInfo {
             confirm_offset,
             epochs: epochs.unwrap_or_default(),
             is_registered: broker.node.registrar.state().registered_servers() > 0,
-            escaped: LocalOffsetsOfEscapedMessages {
+            escaped: EscapedMessageOffsets {
                 phy_offsets: broker.state_log.escaped().to_vec(),
                 half_offsets: broker.half_messages.escaped_offsets(),
             },
@@ -240,13 +240,12 @@ pub(crate) fn get_peer_info(
     {
         broker.replicas.record_slave_address(caller, for_brokers);
     }
-    RemotingCommand::response(response_code::SUCCESS)
-        .json_body(&PeerBrokerReplicationInfo::of(broker))
+    RemotingCommand::response(response_code::SUCCESS).json_body(&PeerReplicationInfo::of(broker))
 }
 
 /// Serves HA_FOLLOW. A slave that already follows a master stays with it.
 pub(crate) fn follow(broker: &Arc<BrokerState>, request: &RemotingCommand) -> RemotingCommand {
-    let master: PeerBrokerReplicationInfo = match serde_json::from_slice(&request.body) {
+    let master: PeerReplicationInfo = match serde_json::from_slice(&request.body) {
         Ok(master) => master,
         Err(error) => {
             return RemotingCommand::error(response_code::SYSTEM_ERROR, error.to_string());
@@ -267,8 +266,7 @@ pub(crate) fn follow(broker: &Arc<BrokerState>, request: &RemotingCommand) -> Re
 
 /// Tells a slave that this broker is its master.
 pub(super) async fn request_follow(client: &RemotingClient, broker: &BrokerState, slave: &str) {
-    let request =
-        RemotingCommand::request(HA_FOLLOW).json_body(&PeerBrokerReplicationInfo::of(broker));
+    let request = RemotingCommand::request(HA_FOLLOW).json_body(&PeerReplicationInfo::of(broker));
     // If the request gets lost, the slave finds the master through the name servers later.
     let _ = client.invoke_or_disconnect(slave, request, TIMEOUT).await;
 }
@@ -391,7 +389,7 @@ pub(super) fn checksum(store: &MessageStore, mut from: u64, to: u64) -> Option<u
 pub(super) async fn fetch_peer_info(
     client: &RemotingClient,
     address: &str,
-) -> Result<Option<PeerBrokerReplicationInfo>, PeerBrokerRequestError> {
+) -> Result<Option<PeerReplicationInfo>, PeerBrokerRequestError> {
     call_peer_info(client, address, RemotingCommand::request(HA_PEER_INFO)).await
 }
 
@@ -444,7 +442,7 @@ pub(super) async fn fetch_master_info(
     client: &RemotingClient,
     broker: &BrokerState,
     address: &str,
-) -> Result<Option<PeerBrokerReplicationInfo>, PeerBrokerRequestError> {
+) -> Result<Option<PeerReplicationInfo>, PeerBrokerRequestError> {
     let request = RemotingCommand::request(HA_PEER_INFO)
         .with_ext(CALLER, broker.node.address())
         .with_ext(CALLER_FOR_BROKERS, broker.node.address_for_brokers());
@@ -456,7 +454,7 @@ pub(super) async fn fetch_elected_master_info(
     client: &RemotingClient,
     address: &str,
     epoch: u64,
-) -> Result<PeerBrokerReplicationInfo, ReplicationError> {
+) -> Result<PeerReplicationInfo, ReplicationError> {
     let request = RemotingCommand::request(HA_PEER_INFO);
     let result = client.invoke_or_disconnect(address, request, TIMEOUT).await;
     let response = result.map_err(|error| match &error {
@@ -469,7 +467,7 @@ pub(super) async fn fetch_elected_master_info(
         return Err(PeerBrokerRequestError::refused(address, HA_PEER_INFO, response).into());
     }
 
-    let info: PeerBrokerReplicationInfo = decode(&response)?;
+    let info: PeerReplicationInfo = decode(&response)?;
     if info.epochs.highest() != epoch {
         let address = address.to_owned();
         return Err(ReplicationError::EpochMismatch { address, epoch });
@@ -542,13 +540,13 @@ async fn call_peer_info(
     client: &RemotingClient,
     address: &str,
     request: RemotingCommand,
-) -> Result<Option<PeerBrokerReplicationInfo>, PeerBrokerRequestError> {
+) -> Result<Option<PeerReplicationInfo>, PeerBrokerRequestError> {
     // A RocketCluster broker may reject the request with other codes, for example while it is busy.
     let absent = [response_code::REQUEST_CODE_NOT_SUPPORTED];
     let Some(response) = call_optional(client, address, request, TIMEOUT, &absent).await? else {
         return Ok(None);
     };
-    let info: PeerBrokerReplicationInfo = decode(&response)?;
+    let info: PeerReplicationInfo = decode(&response)?;
     Ok((info.features & FEATURE_EXACT_START != 0).then_some(info))
 }
 
@@ -697,7 +695,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn an_unreadable_range_is_not_an_absent_one() {
+    async fn an_unparsable_log_range_is_an_error() {
         let table = r#"{"table":{"commitLogMinOffset":"x","commitLogMaxOffset":"9"}}"#;
         let response = RemotingCommand::response(response_code::SUCCESS).with_body(table);
         let result = fetch_upstream_range(&client_with_response(response), "peer").await;

@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_torn_at_any_two_bytes_reads_the_same() {
+    fn stream_decodes_the_same_when_split_at_any_two_positions() {
         let whole = stream();
         let expected = read(&[&whole]);
         assert_eq!(expected.len(), 4);
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_torn_at_any_byte_read_the_same() {
+    fn reports_decode_the_same_when_split_at_any_position() {
         let reports = [0i64, 430, !7, i64::MAX];
         let whole: Vec<u8> = reports.iter().flat_map(|r| r.to_be_bytes()).collect();
         for first in 0..=whole.len() {
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_a_chunk_is_refused() {
+    fn malformed_chunk_headers_are_rejected() {
         for (phy_offset, size) in [(-1i64, 5i32), (0, -1), (0, MAX_CHUNK as i32 + 1)] {
             let mut header = phy_offset.to_be_bytes().to_vec();
             header.extend_from_slice(&size.to_be_bytes());

@@ -20,7 +20,7 @@ impl HaService {
     pub(crate) async fn retire(&self, broker: &BrokerState, deadline: Instant) {
         let end = broker.store.written_offset();
         let election_wait = broker.node.settings.election_timeout.duration() * 3 / 2;
-        let mut catch_up = ShutdownSlaveCatchUpProgress::new(broker, end);
+        let mut catch_up = SlaveDrainProgress::new(broker, end);
 
         let handover = async {
             let Some(failover) = &self.failover else {
@@ -83,7 +83,7 @@ fn is_slave_behind(broker: &BrokerState, end: u64) -> bool {
 }
 
 /// The progress of a master's running slaves towards an offset of its log.
-struct ShutdownSlaveCatchUpProgress<'a> {
+struct SlaveDrainProgress<'a> {
     broker: &'a BrokerState,
     target_phy_offset: u64,
     /// The number of running slaves. It keeps its last value while no name server responds.
@@ -91,7 +91,7 @@ struct ShutdownSlaveCatchUpProgress<'a> {
     have_all_caught_up: bool,
 }
 
-impl<'a> ShutdownSlaveCatchUpProgress<'a> {
+impl<'a> SlaveDrainProgress<'a> {
     fn new(broker: &'a BrokerState, target_phy_offset: u64) -> Self {
         Self {
             broker,

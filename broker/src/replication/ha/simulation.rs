@@ -7,7 +7,7 @@ use broker_core::BrokerState;
 use remoting::{HostResolver, RemotingClient};
 
 use super::error::ReplicationError;
-use super::peer::{self, PeerBrokerReplicationInfo};
+use super::peer::{self, PeerReplicationInfo};
 use super::{HaContext, catch_up, metadata_sync, slave};
 
 /// A placeholder address: the client of a simulated broker reaches its peer under any address.
@@ -27,7 +27,7 @@ impl HaSteps {
         })
     }
 
-    async fn peer_info(&self) -> PeerBrokerReplicationInfo {
+    async fn peer_info(&self) -> PeerReplicationInfo {
         let info = peer::fetch_peer_info(&self.0.client, PEER).await;
         info.unwrap().unwrap()
     }

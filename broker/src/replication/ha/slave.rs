@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_core::node::role::{ReplicaRole, ReplicaRoleAndMasterInfo};
+use broker_core::node::role::{ReplicaRole, RoleState};
 use remoting::LogThrottle;
 use remoting::tls::MaybeTlsStream;
 use runtime::net::TcpStream;
@@ -17,9 +17,9 @@ use store::{MessageStore, PutError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
-use super::divergence::{self, CommitLogComparison, PeerCommitLogChecksumClient};
+use super::divergence::{self, CommitLogComparison, PeerLogClient};
 use super::error::ReplicationError;
-use super::peer::{self, PeerBrokerReplicationInfo};
+use super::peer::{self, PeerReplicationInfo};
 use super::protocol::{HaStreamEvent, HaStreamStartPosition, HaTransferStreamDecoder};
 use super::{HaContext, TICK};
 
@@ -46,7 +46,7 @@ struct MasterEndpoints {
 }
 
 impl MasterEndpoints {
-    fn of(context: &HaContext, role: &ReplicaRoleAndMasterInfo) -> Option<Self> {
+    fn of(context: &HaContext, role: &RoleState) -> Option<Self> {
         if role.role != ReplicaRole::Slave {
             return None;
         }
@@ -145,7 +145,7 @@ pub(super) async fn run(context: &HaContext) {
 
 /// The software that responds at the master's main address.
 enum MasterSoftwareKind {
-    RocketCluster(Box<PeerBrokerReplicationInfo>),
+    RocketCluster(Box<PeerReplicationInfo>),
     Apache,
     /// Nothing listens at the default port, and there is no name server to report another port.
     Unknown,
@@ -257,7 +257,7 @@ async fn prepare_stream(
 async fn check_ha_master_address(
     context: &HaContext,
     main_address: &str,
-    master: &PeerBrokerReplicationInfo,
+    master: &PeerReplicationInfo,
 ) -> Result<(), ReplicationError> {
     let configured = &context.broker.node.settings.raw_config.ha_master_address;
     if let Some(address) =
@@ -279,7 +279,7 @@ async fn check_ha_master_address(
 async fn align_with_master(
     context: &HaContext,
     main_address: &str,
-    info: &PeerBrokerReplicationInfo,
+    info: &PeerReplicationInfo,
 ) -> Result<HaStreamStartPosition, ReplicationError> {
     let address = main_address.to_owned();
     if info.is_undecided() {
@@ -387,7 +387,7 @@ pub(super) fn check_segment_size(
     if remote == local {
         return Ok(());
     }
-    Err(ReplicationError::RaftPeerSegmentSizeMismatch {
+    Err(ReplicationError::SegmentSizeMismatch {
         address: address.to_owned(),
         remote,
         local,
@@ -397,7 +397,7 @@ pub(super) fn check_segment_size(
 pub(super) fn check_identity(
     context: &HaContext,
     address: &str,
-    info: &PeerBrokerReplicationInfo,
+    info: &PeerReplicationInfo,
 ) -> Result<(), ReplicationError> {
     info.check_group(&context.broker, address)?;
     check_segment_size(&context.broker.store, address, info.segment_size)
@@ -473,7 +473,7 @@ pub(super) async fn wait_persisted(context: &HaContext) -> Result<(), Replicatio
 pub(super) async fn align(
     context: &HaContext,
     address: &str,
-    info: &PeerBrokerReplicationInfo,
+    info: &PeerReplicationInfo,
 ) -> Result<(), ReplicationError> {
     let store = &context.broker.store;
     let min = store.min_phy_offset();
@@ -492,7 +492,7 @@ pub(super) async fn align(
         });
     }
 
-    let master_log = PeerCommitLogChecksumClient {
+    let master_log = PeerLogClient {
         client: &context.client,
         address,
     };
@@ -578,11 +578,11 @@ async fn cut_log(context: &HaContext, position: u64) -> Result<(), ReplicationEr
     }
 
     let store = Arc::clone(&context.broker.store);
-    peer::LocalOffsetsOfEscapedMessages::forget(&context.broker);
+    peer::EscapedMessageOffsets::forget(&context.broker);
     let bytes = store.written_offset() - position;
     let is_emptied = position == store.min_phy_offset();
     if is_emptied && !context.broker.node.config().namesrv_addr.is_empty() {
-        context.broker.metadata_sync.set_filling(true);
+        context.broker.metadata_sync.set_initial_copy(true);
     }
     context
         .broker
@@ -932,7 +932,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_begin_of_a_record_is_known_by_its_magic_and_its_own_position() {
+    fn record_start_is_recognized_by_magic_and_position() {
         let mut record = [0u8; 40];
         record[4..8].copy_from_slice(&0xDAA3_20A7u32.to_be_bytes());
         record[28..36].copy_from_slice(&1_000u64.to_be_bytes());

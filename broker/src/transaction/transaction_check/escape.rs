@@ -11,7 +11,7 @@ use std::time::Duration;
 use broker_core::delay::delivery::{EscapeBridge, EscapeError, EscapeMessage};
 use broker_core::metadata::topic::TRANS_HALF_TOPIC;
 use broker_core::service::ServiceNextStepSchedule;
-use broker_core::transaction::HalfMessageAndOriginalOffsets;
+use broker_core::transaction::HalfMessageOffsets;
 use bytes::Bytes;
 use protocol::message::{property, remove_property};
 
@@ -130,7 +130,7 @@ impl TransactionCheckService {
                 Err(_) => {}
                 Ok(None) => {
                     tracing::warn!(offset, "an open half message is gone from the log");
-                    let missing = HalfMessageAndOriginalOffsets {
+                    let missing = HalfMessageOffsets {
                         queue_offset: offset,
                         original_queue_offset: offset,
                     };

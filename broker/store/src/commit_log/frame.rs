@@ -953,7 +953,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_reads_back_and_vouches_for_its_body_alone() {
+    fn a_header_round_trips_and_verifies_only_its_own_body() {
         let mut bytes = frame().header().to_vec();
         bytes.extend_from_slice(b"hello");
         assert_eq!(RaftFrameHeader::parse(&bytes), Some(frame()));

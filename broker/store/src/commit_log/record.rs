@@ -77,7 +77,7 @@ pub(crate) fn store_time_at(sys_flag: i32) -> usize {
 
 /// What is at a position of the log.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum CommitLogRecordKindAndSize {
+pub(crate) enum PeekResult {
     Record {
         size: usize,
     },
@@ -97,19 +97,17 @@ pub(crate) fn blank(rest: u64) -> [u8; END_FILE_MIN_BLANK as usize] {
 }
 
 /// Identifies what starts at `bytes` from their first 8 bytes.
-pub(crate) fn peek(bytes: &[u8]) -> CommitLogRecordKindAndSize {
+pub(crate) fn peek(bytes: &[u8]) -> PeekResult {
     let (Some(size), Some(magic)) = (i32_at(bytes, 0), i32_at(bytes, 4)) else {
-        return CommitLogRecordKindAndSize::Nothing;
+        return PeekResult::Nothing;
     };
     let Ok(size) = usize::try_from(size) else {
-        return CommitLogRecordKindAndSize::Nothing;
+        return PeekResult::Nothing;
     };
     match magic {
-        MAGIC_V1 | MAGIC_V2 if size >= MIN_RECORD => CommitLogRecordKindAndSize::Record { size },
-        BLANK_MAGIC if size >= END_FILE_MIN_BLANK as usize => {
-            CommitLogRecordKindAndSize::Blank { size }
-        }
-        _ => CommitLogRecordKindAndSize::Nothing,
+        MAGIC_V1 | MAGIC_V2 if size >= MIN_RECORD => PeekResult::Record { size },
+        BLANK_MAGIC if size >= END_FILE_MIN_BLANK as usize => PeekResult::Blank { size },
+        _ => PeekResult::Nothing,
     }
 }
 
@@ -165,7 +163,7 @@ impl CommitLogRecordLayout {
 /// [`StoredRecord::parse`] with its CRC check, but is faster.
 pub(crate) fn is_valid(bytes: &[u8], position: u64) -> bool {
     let is_text = |bytes: &[u8]| bytes.is_ascii() || std::str::from_utf8(bytes).is_ok();
-    peek(bytes) == CommitLogRecordKindAndSize::Record { size: bytes.len() }
+    peek(bytes) == PeekResult::Record { size: bytes.len() }
         && i64_at(bytes, PHY_OFFSET_AT) == i64::try_from(position).ok()
         && CommitLogRecordLayout::of(bytes).is_some_and(|layout| {
             bytes.get(layout.topic.clone()).is_some_and(is_text) && layout.is_body_valid(bytes)
@@ -195,7 +193,7 @@ impl<'a> StoredRecord<'a> {
     /// Parses a record. Returns `None` if the magic or a length is wrong, or the body's CRC if
     /// `check_crc` is set. `bytes` may be longer than the record.
     pub(crate) fn parse(bytes: &'a [u8], check_crc: bool) -> Option<Self> {
-        let CommitLogRecordKindAndSize::Record { size } = peek(bytes) else {
+        let PeekResult::Record { size } = peek(bytes) else {
             return None;
         };
         let bytes = bytes.get(..size)?;
@@ -288,7 +286,7 @@ pub(crate) fn is_property(entry: &[u8], name: &str) -> bool {
 
 /// Reads the store timestamp from the start of a record.
 pub(crate) fn store_timestamp(head: &[u8]) -> Option<i64> {
-    let CommitLogRecordKindAndSize::Record { .. } = peek(head) else {
+    let PeekResult::Record { .. } = peek(head) else {
         return None;
     };
     i64_at(head, store_time_at(i32_at(head, SYS_FLAG_AT)?))
@@ -377,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_or_flipped_body_byte_is_refused() {
+    fn a_truncated_record_or_a_flipped_body_byte_is_rejected() {
         let bytes = encode(&fields("topic", b"some body", b"", "10.0.0.1:1"));
         for cut in 0..bytes.len() {
             assert!(StoredRecord::parse(&bytes[..cut], true).is_none());
@@ -399,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_are_java_s() {
+    fn hashes_match_java_hash_code() {
         assert_eq!(java_hash(0, "TagA"), 2_598_919);
         assert_eq!(java_hash(0, "Aa"), java_hash(0, "BB"));
         assert_eq!(java_hash(0, "中文"), 646_394);

@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 pub(crate) use crate::sync::CHUNK;
 use crate::sync::{Arc, AtomicU64, AtomicUsize, Ordering, RwLock, UnsafeSharedBuffer};
 
-pub(crate) struct CommitLogTailCacheChunk {
+pub(crate) struct TailCacheChunk {
     base_offset: u64,
     /// First position in this chunk. It differs from [`Self::base_offset`] if the log started or
     /// was truncated inside the chunk.
@@ -24,7 +24,7 @@ pub(crate) struct CommitLogTailCacheChunk {
     readable_len: AtomicUsize,
 }
 
-impl CommitLogTailCacheChunk {
+impl TailCacheChunk {
     fn new(base_offset: u64, first_valid_offset: u64, bytes: Option<UnsafeSharedBuffer>) -> Self {
         let bytes = bytes.unwrap_or_else(|| UnsafeSharedBuffer::zeroed(CHUNK));
         Self {
@@ -68,19 +68,19 @@ impl CommitLogTailCacheChunk {
 }
 
 pub(crate) struct CommitLogTailCache {
-    chunks: RwLock<VecDeque<Arc<CommitLogTailCacheChunk>>>,
+    chunks: RwLock<VecDeque<Arc<TailCacheChunk>>>,
     max_chunks: usize,
     min_offset: AtomicU64,
 }
 
 /// The end of the ring, where the next bytes go. Protected by the append lock.
-pub(crate) struct CommitLogTailCacheWriter {
-    chunk: Arc<CommitLogTailCacheChunk>,
+pub(crate) struct TailCacheWriter {
+    chunk: Arc<TailCacheChunk>,
     pub(crate) next_phy_offset: u64,
 }
 
 impl CommitLogTailCache {
-    pub(crate) fn new(bytes: usize, position: u64) -> (Self, CommitLogTailCacheWriter) {
+    pub(crate) fn new(bytes: usize, position: u64) -> (Self, TailCacheWriter) {
         let max_chunks = bytes.div_ceil(CHUNK).max(2);
         let ring = Self {
             chunks: RwLock::new(VecDeque::with_capacity(max_chunks)),
@@ -92,14 +92,14 @@ impl CommitLogTailCache {
     }
 
     /// Empties the ring. The log continues at `position`.
-    pub(crate) fn reset(&self, position: u64) -> CommitLogTailCacheWriter {
+    pub(crate) fn reset(&self, position: u64) -> TailCacheWriter {
         let base = position - position % CHUNK as u64;
-        let chunk = Arc::new(CommitLogTailCacheChunk::new(base, position, None));
+        let chunk = Arc::new(TailCacheChunk::new(base, position, None));
         let mut chunks = self.chunks.write();
         chunks.clear();
         chunks.push_back(chunk.clone());
         self.min_offset.store(position, Ordering::Release);
-        CommitLogTailCacheWriter {
+        TailCacheWriter {
             chunk,
             next_phy_offset: position,
         }
@@ -107,7 +107,7 @@ impl CommitLogTailCache {
 
     /// Removes everything from `position` on. The log continues there. Chunks that readers hold do
     /// not change.
-    pub(crate) fn truncate(&self, position: u64) -> CommitLogTailCacheWriter {
+    pub(crate) fn truncate(&self, position: u64) -> TailCacheWriter {
         let mut chunks = self.chunks.write();
         while chunks
             .back()
@@ -126,15 +126,14 @@ impl CommitLogTailCache {
 
         // Published bytes must not change, so a chunk is shortened by copying it.
         let chunk = if position < last.end() {
-            let shorter =
-                CommitLogTailCacheChunk::new(last.base_offset, last.first_valid_offset, None);
+            let shorter = TailCacheChunk::new(last.base_offset, last.first_valid_offset, None);
             shorter.push(last.slice(last.first_valid_offset, position));
             Arc::new(shorter)
         } else {
             last
         };
         chunks.push_back(chunk.clone());
-        CommitLogTailCacheWriter {
+        TailCacheWriter {
             chunk,
             next_phy_offset: position,
         }
@@ -157,7 +156,7 @@ impl CommitLogTailCache {
 
     /// Appends bytes. Call it only under the append lock, and only if the bytes end at most
     /// [`Self::capacity`] past the position that is written to disk.
-    pub(crate) fn push(&self, tail: &mut CommitLogTailCacheWriter, mut bytes: &[u8]) {
+    pub(crate) fn push(&self, tail: &mut TailCacheWriter, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             if tail.next_phy_offset == tail.chunk.end() {
                 tail.chunk = self.grow(tail.next_phy_offset);
@@ -170,7 +169,7 @@ impl CommitLogTailCache {
 
     /// Adds a chunk that starts at `base`. A full ring evicts its oldest chunk, and reuses that
     /// chunk's buffer if no reader holds it.
-    fn grow(&self, base: u64) -> Arc<CommitLogTailCacheChunk> {
+    fn grow(&self, base: u64) -> Arc<TailCacheChunk> {
         let mut chunks = self.chunks.write();
         let recycled = if chunks.len() >= self.max_chunks {
             chunks
@@ -181,7 +180,7 @@ impl CommitLogTailCache {
             None
         };
 
-        let chunk = Arc::new(CommitLogTailCacheChunk::new(base, base, recycled));
+        let chunk = Arc::new(TailCacheChunk::new(base, base, recycled));
         chunks.push_back(chunk.clone());
         if let Some(first) = chunks.front() {
             self.min_offset
@@ -190,7 +189,7 @@ impl CommitLogTailCache {
         chunk
     }
 
-    pub(crate) fn chunk_at(&self, position: u64) -> Option<Arc<CommitLogTailCacheChunk>> {
+    pub(crate) fn chunk_at(&self, position: u64) -> Option<Arc<TailCacheChunk>> {
         let chunks = self.chunks.read();
         let first = chunks.front()?;
         if position < first.first_valid_offset {
@@ -201,8 +200,8 @@ impl CommitLogTailCache {
             .cloned()
     }
 
-    pub(crate) fn cursor(&self) -> CommitLogTailCacheReader<'_> {
-        CommitLogTailCacheReader {
+    pub(crate) fn cursor(&self) -> TailCacheReader<'_> {
+        TailCacheReader {
             ring: self,
             chunk: None,
         }
@@ -210,12 +209,12 @@ impl CommitLogTailCache {
 }
 
 /// Reads from the ring and keeps the last chunk for the next read.
-pub(crate) struct CommitLogTailCacheReader<'a> {
+pub(crate) struct TailCacheReader<'a> {
     ring: &'a CommitLogTailCache,
-    chunk: Option<Arc<CommitLogTailCacheChunk>>,
+    chunk: Option<Arc<TailCacheChunk>>,
 }
 
-impl CommitLogTailCacheReader<'_> {
+impl TailCacheReader<'_> {
     /// Passes the bytes of `from..to` to `take` in pieces. Returns false if some of them are not in
     /// memory; some pieces may have been passed already.
     pub(crate) fn read(&mut self, mut from: u64, to: u64, mut take: impl FnMut(&[u8])) -> bool {
@@ -242,7 +241,7 @@ impl CommitLogTailCacheReader<'_> {
     }
 
     /// The chunks that contain `from..to`, for one vectored write.
-    pub(crate) fn chunks(&self, from: u64, to: u64) -> Vec<Arc<CommitLogTailCacheChunk>> {
+    pub(crate) fn chunks(&self, from: u64, to: u64) -> Vec<Arc<TailCacheChunk>> {
         let chunks = self.ring.chunks.read();
         chunks
             .iter()

@@ -11,7 +11,7 @@ fn read(ring: &CommitLogTailCache, from: u64, to: u64) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn bytes_come_back_across_chunks_until_they_are_pushed_out() {
+fn tail_cache_reads_across_chunks_until_they_are_evicted() {
     let start = 3 * CHUNK as u64 - 10;
     let (ring, mut tail) = CommitLogTailCache::new(2 * CHUNK, start);
     ring.push(&mut tail, b"0123456789abcdef");
@@ -29,7 +29,7 @@ fn bytes_come_back_across_chunks_until_they_are_pushed_out() {
 }
 
 #[test]
-fn what_is_cut_is_gone_and_what_stays_can_be_read_on() {
+fn truncating_the_tail_cache_keeps_earlier_bytes_readable() {
     let start = CHUNK as u64 - 8;
     let (ring, mut tail) = CommitLogTailCache::new(4 * CHUNK, start);
     ring.push(&mut tail, b"0123456789");

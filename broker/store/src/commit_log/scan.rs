@@ -2,7 +2,7 @@
 
 use crate::commit_log::frame::{FRAME_HEADER, RaftFrameHeader, begins_frame, frame_at};
 use crate::commit_log::record;
-use crate::commit_log::record::{CommitLogRecordKindAndSize, END_FILE_MIN_BLANK, StoredRecord};
+use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekResult, StoredRecord};
 use crate::commit_log::segment::CommitLogSegments;
 use crate::error::StoreError;
 
@@ -62,8 +62,8 @@ pub(crate) fn scan(
         }
 
         let valid_len = match record::peek(head) {
-            CommitLogRecordKindAndSize::Blank { size } if size == remaining => Some(size),
-            CommitLogRecordKindAndSize::Record { size } if size <= remaining => {
+            PeekResult::Blank { size } if size == remaining => Some(size),
+            PeekResult::Record { size } if size <= remaining => {
                 let is_in_frame = position < frame_range.end;
                 match window.record(position, size, is_in_frame)? {
                     Some((record, bytes)) => {
@@ -129,9 +129,7 @@ fn next_after_corruption(
         let heads = buffer[..n].windows(END_FILE_MIN_BLANK as usize);
         for (i, head) in heads.enumerate() {
             let candidate = from + i as u64;
-            if record::peek(head) != CommitLogRecordKindAndSize::Nothing
-                && is_valid_scan_start(log, candidate)?
-            {
+            if record::peek(head) != PeekResult::Nothing && is_valid_scan_start(log, candidate)? {
                 tracing::error!(path = %segment.path.display(), from = position, to = candidate, "a part of the commit log is damaged, skipping its messages");
                 return Ok(Some(candidate));
             }
@@ -239,10 +237,10 @@ pub(crate) fn is_valid_scan_start(
     }
 
     match record::peek(&buffer[..n]) {
-        CommitLogRecordKindAndSize::Blank { size } if size as u64 == remaining => {
+        PeekResult::Blank { size } if size as u64 == remaining => {
             is_valid_scan_start(log, segment.end())
         }
-        CommitLogRecordKindAndSize::Record { size } if size as u64 <= remaining => {
+        PeekResult::Record { size } if size as u64 <= remaining => {
             buffer.resize(size, 0);
             let n = log.read(position, &mut buffer).map_err(read_error)?;
             Ok(n == size

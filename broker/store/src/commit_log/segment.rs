@@ -15,7 +15,7 @@ use runtime::descriptors::LongLivedFile;
 use runtime::sync::{Mutex, RwLock};
 
 use crate::commit_log::record::blank;
-use crate::error::{StoreError, ThrottledReadErrorLogger};
+use crate::error::{ReadErrorLogger, StoreError};
 use crate::fs::disk::{Disk, read_full_at, write_all_at, zero_from};
 
 /// The page cache stores a file in pages of this size, or in larger ones of up to
@@ -111,7 +111,7 @@ pub(crate) struct CommitLogSegments {
     known_end_offset: AtomicU64,
     /// Whether the system reads ahead in these files.
     is_read_ahead_enabled: AtomicBool,
-    pub(crate) read_error_logger: ThrottledReadErrorLogger,
+    pub(crate) read_error_logger: ReadErrorLogger,
 }
 
 impl CommitLogSegments {
@@ -163,7 +163,7 @@ impl CommitLogSegments {
             min_offset: AtomicU64::new(min_offset),
             known_end_offset: AtomicU64::new(0),
             is_read_ahead_enabled: AtomicBool::new(true),
-            read_error_logger: ThrottledReadErrorLogger::default(),
+            read_error_logger: ReadErrorLogger::default(),
         })
     }
 
@@ -588,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_dense_have_their_full_length_and_decide_their_size() {
+    fn files_are_contiguous_have_full_length_and_determine_the_segment_size() {
         let dir = tempfile::tempdir().unwrap();
         let segments = open(dir.path()).unwrap();
         for position in [0, 4096, 8192] {
@@ -628,7 +628,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_of_the_files_is_that_of_most() {
+    fn the_file_size_is_the_most_frequent_length() {
         for (files, size) in [
             (&[(0, 4096), (4096, 4096)][..], 4096),
             // Files in the middle are missing.
@@ -652,7 +652,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_files_are_passed_over_and_foreign_ones_ignored() {
+    fn missing_files_are_skipped_and_foreign_ones_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("commitlog");
         let segments = open(dir.path()).unwrap();
@@ -693,7 +693,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_leaves_only_zeros_behind() {
+    fn truncation_leaves_only_zeros_after_the_end() {
         let dir = tempfile::tempdir().unwrap();
         let segments = open(dir.path()).unwrap();
         for position in [0, 4096, 8192] {

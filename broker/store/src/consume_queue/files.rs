@@ -44,7 +44,7 @@ impl OpenFileCache {
 }
 
 #[derive(Default)]
-pub(super) struct ConsumeQueuePendingFlushWork {
+pub(super) struct QueueFlushState {
     /// If true, any file may contain data that an earlier process wrote and did not sync.
     pub(super) must_sync_all_files: bool,
     pub(super) unsynced_files: HashSet<(u64, u64, PathBuf)>,
@@ -53,7 +53,7 @@ pub(super) struct ConsumeQueuePendingFlushWork {
     pub(super) encode_buffer: Vec<u8>,
 }
 
-impl ConsumeQueuePendingFlushWork {
+impl QueueFlushState {
     /// Removes the written units from memory whose records start before `ring_oldest`.
     fn evict_written_units(&mut self, ring_oldest: u64) {
         if self.queues_with_cached_units.len() > 1 {
@@ -208,7 +208,7 @@ impl ConsumeQueueStore {
     /// Writes the unwritten units of one queue to its files, without a sync.
     pub(super) fn write_queue(
         &self,
-        work: &mut ConsumeQueuePendingFlushWork,
+        work: &mut QueueFlushState,
         queue: &ConsumeQueue,
     ) -> io::Result<()> {
         if queue.is_deleted() {

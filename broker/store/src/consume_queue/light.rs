@@ -21,11 +21,11 @@ use std::sync::atomic::Ordering;
 use runtime::sync::Mutex;
 
 use self::entry::{
-    LightQueueJournalEntry, LightQueueJournalOrderKey, LightQueueJournalPayload, LightQueueState,
-    LightQueueUnit, MAX_ENTRY, best_link, levels,
+    CommitLogPoint, JournalEntry, JournalPayload, LightQueueState, LightQueueUnit, MAX_ENTRY,
+    best_link, levels,
 };
 use self::journal::LightQueueJournal;
-use self::table::LightQueueSnapshotBookkeeping;
+use self::table::SnapshotProgress;
 use super::{ConsumeQueue, CqUnit};
 use crate::commit_log::lmq::{REMOVED, is_light_queue, split_lite_queue};
 use crate::error::StoreError;
@@ -67,13 +67,13 @@ pub(crate) struct LightQueueIndex {
     journal: LightQueueJournal,
     /// Locked while the table is saved, and while the journal is truncated or its entries expire.
     /// Lock it before [`Self::queue_states`].
-    snapshot_progress: Mutex<LightQueueSnapshotBookkeeping>,
+    snapshot_progress: Mutex<SnapshotProgress>,
     queue_states: Mutex<LightQueueStateTable>,
 }
 
 #[derive(Default)]
 struct LightQueueStateTable {
-    queues_by_name: LightQueueMap<LightQueueStateAndHandle>,
+    queues_by_name: LightQueueMap<LightQueueRow>,
     /// The number of existing queues of each parent topic. A row that only has a handle is not
     /// counted.
     queue_count_by_parent_topic: BTreeMap<Box<str>, usize>,
@@ -82,17 +82,17 @@ struct LightQueueStateTable {
     /// All handles, the oldest first.
     handles_oldest_first: VecDeque<Arc<ConsumeQueue>>,
     /// The point of the log up to which records have been dispatched to the index.
-    dispatched_until: LightQueueJournalOrderKey,
+    dispatched_until: CommitLogPoint,
 }
 
 /// The head of one light queue, and its handle if it has one.
 #[derive(Default)]
-struct LightQueueStateAndHandle {
+struct LightQueueRow {
     state: LightQueueState,
     handle: Option<Arc<ConsumeQueue>>,
 }
 
-impl LightQueueStateAndHandle {
+impl LightQueueRow {
     fn info(&self) -> LightQueueOffsetSummary {
         let head = &self.state;
         let handle = self.handle.as_ref();
@@ -142,16 +142,14 @@ impl LightQueueStateTable {
     }
 
     /// Applies an entry that is at this position of the journal.
-    fn apply(&mut self, position: u64, entry: LightQueueJournalEntry<'_>) {
+    fn apply(&mut self, position: u64, entry: JournalEntry<'_>) {
         self.dispatched_until = entry.commit_log_point;
         match entry.payload {
-            LightQueueJournalPayload::Unit(unit) => self.update(entry.queue_name, |head| {
+            JournalPayload::Unit(unit) => self.update(entry.queue_name, |head| {
                 head.link(position, entry.commit_log_point, &unit);
             }),
-            LightQueueJournalPayload::Head(new, _) => {
-                self.update(entry.queue_name, |head| *head = new)
-            }
-            LightQueueJournalPayload::Progress | LightQueueJournalPayload::TableEnd(_) => {}
+            JournalPayload::Head(new, _) => self.update(entry.queue_name, |head| *head = new),
+            JournalPayload::Progress | JournalPayload::TableEnd(_) => {}
         }
     }
 
@@ -190,7 +188,7 @@ impl LightQueueStateTable {
 impl LightQueueState {
     /// Adds a unit that is at this position of the journal. The new values do not depend on the old
     /// ones, so entries can be replayed on a table that already contains them.
-    fn link(&mut self, position: u64, log_point: LightQueueJournalOrderKey, unit: &LightQueueUnit) {
+    fn link(&mut self, position: u64, log_point: CommitLogPoint, unit: &LightQueueUnit) {
         if unit.is_first_in_queue {
             self.min_offset = unit.queue_offset;
             self.min_phy_offset = log_point.position();
@@ -257,7 +255,7 @@ impl LightQueueIndex {
             .lock()
             .queues_by_name
             .get(queue)
-            .map(LightQueueStateAndHandle::info)
+            .map(LightQueueRow::info)
     }
 
     /// Returns the offsets of one page of a parent topic's queues, and the next cursor. See
@@ -327,7 +325,7 @@ impl LightQueueIndex {
     /// Adds a record's unit, or removes the queue if `offset` is [`REMOVED`]. Records must come in
     /// the order of the log, and only once.
     pub(crate) fn push(&self, queue_name: &str, offset: i64, unit: CqUnit, timestamp: i64) {
-        let log_point = LightQueueJournalOrderKey::at(unit.phy_offset as u64);
+        let log_point = CommitLogPoint::at(unit.phy_offset as u64);
         let mut heads = self.queue_states.lock();
         heads.dispatched_until = log_point;
 
@@ -352,10 +350,10 @@ impl LightQueueIndex {
 
             for next in head.max_offset..=offset {
                 let next_unit = if next < offset { CqUnit::FILLER } else { unit };
-                let entry = LightQueueJournalEntry {
+                let entry = JournalEntry {
                     commit_log_point: log_point,
                     queue_name,
-                    payload: LightQueueJournalPayload::Unit(LightQueueUnit {
+                    payload: JournalPayload::Unit(LightQueueUnit {
                         queue_offset: next,
                         record_size: next_unit.size,
                         tags_code: next_unit.tags_code,
@@ -365,7 +363,7 @@ impl LightQueueIndex {
                     }),
                 };
                 let position = self.journal.append(&entry);
-                if let LightQueueJournalPayload::Unit(journal_unit) = &entry.payload {
+                if let JournalPayload::Unit(journal_unit) = &entry.payload {
                     head.link(position, log_point, journal_unit);
                 }
             }
@@ -376,17 +374,17 @@ impl LightQueueIndex {
     /// be undone.
     fn replace(
         &self,
-        log_point: LightQueueJournalOrderKey,
+        log_point: CommitLogPoint,
         queue_name: &str,
         head: &mut LightQueueState,
         new: LightQueueState,
     ) {
         if head.max_offset > 0 || new.max_offset > 0 {
             let former = std::mem::replace(head, new.clone());
-            self.journal.append(&LightQueueJournalEntry {
+            self.journal.append(&JournalEntry {
                 commit_log_point: log_point,
                 queue_name,
-                payload: LightQueueJournalPayload::Head(new, Some(former)),
+                payload: JournalPayload::Head(new, Some(former)),
             });
         }
     }
@@ -414,18 +412,18 @@ impl LightQueueIndex {
     /// store that never had a light queue.
     pub(crate) fn cover(&self, position: u64) {
         let mut heads = self.queue_states.lock();
-        if heads.dispatched_until < LightQueueJournalOrderKey::before(position) {
-            heads.dispatched_until = LightQueueJournalOrderKey::before(position);
+        if heads.dispatched_until < CommitLogPoint::before(position) {
+            heads.dispatched_until = CommitLogPoint::before(position);
             self.append_progress(heads.dispatched_until);
         }
     }
 
-    fn append_progress(&self, log_point: LightQueueJournalOrderKey) {
+    fn append_progress(&self, log_point: CommitLogPoint) {
         if self.journal.end() > 0 || self.journal.has_files() {
-            self.journal.append(&LightQueueJournalEntry {
+            self.journal.append(&JournalEntry {
                 commit_log_point: log_point,
                 queue_name: "",
-                payload: LightQueueJournalPayload::Progress,
+                payload: JournalPayload::Progress,
             });
         }
     }
@@ -539,17 +537,15 @@ fn seek(
     queue: &str,
     (from, links): (i64, &[u64]),
     target: i64,
-) -> io::Result<(LightQueueJournalOrderKey, LightQueueUnit)> {
+) -> io::Result<(CommitLogPoint, LightQueueUnit)> {
     let mut buffer = [0; MAX_ENTRY];
     let mut next = best_link(from, links, target);
     while let Some((position, offset)) = next {
         let n = read(position, &mut buffer)?;
-        let entry = LightQueueJournalEntry::decode(&buffer[..n])
-            .filter(|(entry, _)| entry.queue_name == queue);
+        let entry =
+            JournalEntry::decode(&buffer[..n]).filter(|(entry, _)| entry.queue_name == queue);
         match entry.map(|(entry, _)| (entry.commit_log_point, entry.payload)) {
-            Some((log_point, LightQueueJournalPayload::Unit(unit)))
-                if unit.queue_offset == offset =>
-            {
+            Some((log_point, JournalPayload::Unit(unit))) if unit.queue_offset == offset => {
                 if offset == target {
                     return Ok((log_point, unit));
                 }

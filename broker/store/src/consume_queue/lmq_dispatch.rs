@@ -14,7 +14,7 @@ use crate::consume_queue::{ConsumeQueue, ConsumeQueueStore};
 use crate::error::PutError;
 
 /// How many records of one append name a light queue, by the queue's name.
-pub(crate) type BatchRecordCountsByLmqName = HashMap<Box<str>, i64>;
+pub(crate) type BatchRecordCounts = HashMap<Box<str>, i64>;
 
 /// The light queues of a record that is being appended.
 pub(crate) struct RecordLmqDispatchPlan {
@@ -47,7 +47,7 @@ impl RecordLmqDispatchPlan {
         limit: usize,
         topic: &str,
         properties: &[u8],
-        mut batch_counts: Option<&mut BatchRecordCountsByLmqName>,
+        mut batch_counts: Option<&mut BatchRecordCounts>,
     ) -> Result<Option<Box<Self>>, PutError> {
         if NAMED.find(properties).is_none() || !may_be_in_light_queues(topic) {
             return Ok(None);

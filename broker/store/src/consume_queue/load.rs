@@ -271,7 +271,7 @@ impl ConsumeQueueStore {
     pub(super) fn is_head_missing(
         &self,
         queue: &ConsumeQueue,
-        expected: Option<&CheckpointedQueueOffsetRange>,
+        expected: Option<&CheckpointedRange>,
     ) -> Result<bool, StoreError> {
         let first_in_files = {
             let inner = queue.inner.lock();
@@ -375,7 +375,7 @@ impl ConsumeQueueStore {
         Ok(())
     }
 
-    pub(crate) fn set_expected(&self, expected: CheckpointedQueueOffsetRanges) {
+    pub(crate) fn set_expected(&self, expected: CheckpointedRanges) {
         *self.checkpointed_ranges.lock() = expected;
     }
 
@@ -404,7 +404,7 @@ impl ConsumeQueueStore {
     /// queues. For loaded queues it is limited to `ends`, which the caller read before the
     /// positions for the file `offsets`. Later units lie past those positions, so losing them is
     /// not damage.
-    pub(crate) fn durable_ranges(&self, ends: &HashMap<u64, i64>) -> CheckpointedQueueOffsetRanges {
+    pub(crate) fn durable_ranges(&self, ends: &HashMap<u64, i64>) -> CheckpointedRanges {
         let mut ranges = self.checkpointed_ranges.lock().clone();
         for (topic, queues) in self.queues_by_topic.read().iter() {
             for (queue_id, slot) in queues {
@@ -420,7 +420,7 @@ impl ConsumeQueueStore {
                         .get(&queue.instance_id)
                         .map_or(0, |end| inner.written_until_queue_offset.min(*end));
                     if end > 0 {
-                        let range = CheckpointedQueueOffsetRange {
+                        let range = CheckpointedRange {
                             first_offset: (base / UNIT as u64) as i64,
                             max_offset: end,
                         };
@@ -461,7 +461,7 @@ impl ConsumeQueueStore {
         let n = self.log.read(unit.phy_offset as u64, &mut head)?;
         Ok(n == head.len()
             && record::peek(&head)
-                == (CommitLogRecordKindAndSize::Record {
+                == (PeekResult::Record {
                     size: unit.size as usize,
                 })
             && record::i32_at(&head, 12) == Some(queue.queue_id)

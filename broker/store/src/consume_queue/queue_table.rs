@@ -3,7 +3,7 @@
 //!
 //! | magic 8 | index files 4, each: number of its name 8 | per queue: topic length 2, topic, queue id 4, first offset on file 8, max offset 8 | CRC 4 |
 //!
-//! A queue may be longer than its [`max_offset`](CheckpointedQueueOffsetRange::max_offset) in the
+//! A queue may be longer than its [`max_offset`](CheckpointedRange::max_offset) in the
 //! table. The table is valid only if the file `offsets` is. It is deleted before an operation
 //! truncates a queue or deletes the newest index files.
 
@@ -15,38 +15,37 @@ const MAGIC: &[u8; 8] = b"RCqtab02";
 
 /// The range of offsets that a queue must have at least.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct CheckpointedQueueOffsetRange {
+pub(crate) struct CheckpointedRange {
     /// First offset in the queue's files, whether it is readable or not.
     pub(crate) first_offset: i64,
     /// Offset after the last one that was synced.
     pub(crate) max_offset: i64,
 }
 
-pub(crate) type CheckpointedQueueOffsetRanges =
-    HashMap<(String, i32), CheckpointedQueueOffsetRange>;
+pub(crate) type CheckpointedRanges = HashMap<(String, i32), CheckpointedRange>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ConsumeQueueAndIndexManifest {
-    pub(crate) queues: CheckpointedQueueOffsetRanges,
+pub(crate) struct QueueTable {
+    pub(crate) queues: CheckpointedRanges,
     /// Names of the index files as numbers, oldest first.
     pub(crate) index_file_names: Vec<u64>,
 }
 
 /// Reads the table. If it is missing or damaged, returns an empty table, which expects nothing.
-pub(crate) fn read(path: &Path) -> io::Result<ConsumeQueueAndIndexManifest> {
+pub(crate) fn read(path: &Path) -> io::Result<QueueTable> {
     let bytes = match fs::read(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
-            return Ok(ConsumeQueueAndIndexManifest::default());
+            return Ok(QueueTable::default());
         }
         bytes => bytes?,
     };
     Ok(decode(&bytes).unwrap_or_else(|| {
         tracing::warn!(file = %path.display(), "the table of queues is damaged, and is ignored");
-        ConsumeQueueAndIndexManifest::default()
+        QueueTable::default()
     }))
 }
 
-pub(crate) fn decode(bytes: &[u8]) -> Option<ConsumeQueueAndIndexManifest> {
+pub(crate) fn decode(bytes: &[u8]) -> Option<QueueTable> {
     let (content, crc) = bytes.split_at_checked(bytes.len().checked_sub(4)?)?;
     if crc32fast::hash(content).to_be_bytes() != crc {
         return None;
@@ -59,7 +58,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<ConsumeQueueAndIndexManifest> {
         Some(taken)
     };
 
-    let mut table = ConsumeQueueAndIndexManifest::default();
+    let mut table = QueueTable::default();
     let file_count = u32::from_be_bytes(take(4)?.try_into().ok()?);
     for _ in 0..file_count {
         let name = u64::from_be_bytes(take(8)?.try_into().ok()?);
@@ -72,7 +71,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<ConsumeQueueAndIndexManifest> {
         let queue_id = i32::from_be_bytes(take(4)?.try_into().ok()?);
         let first_offset = i64::from_be_bytes(take(8)?.try_into().ok()?);
         let max_offset = i64::from_be_bytes(take(8)?.try_into().ok()?);
-        let range = CheckpointedQueueOffsetRange {
+        let range = CheckpointedRange {
             first_offset,
             max_offset,
         };
@@ -81,7 +80,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<ConsumeQueueAndIndexManifest> {
     Some(table)
 }
 
-pub(crate) fn write(path: &Path, table: &ConsumeQueueAndIndexManifest) -> io::Result<()> {
+pub(crate) fn write(path: &Path, table: &QueueTable) -> io::Result<()> {
     let mut bytes = MAGIC.to_vec();
     bytes.extend_from_slice(&(table.index_file_names.len() as u32).to_be_bytes());
     for name in &table.index_file_names {
@@ -112,19 +111,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_reads_back_and_a_damaged_one_says_nothing() {
+    fn a_table_round_trips_and_a_damaged_one_reads_as_empty() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("queues");
-        let extent = |first_offset, max_offset| CheckpointedQueueOffsetRange {
+        let extent = |first_offset, max_offset| CheckpointedRange {
             first_offset,
             max_offset,
         };
-        let queues = CheckpointedQueueOffsetRanges::from([
+        let queues = CheckpointedRanges::from([
             (("t".to_owned(), 0), extent(0, 5)),
             (("中".to_owned(), 7), extent(300, 1 << 40)),
         ]);
         let index_files = vec![20_261_121_000_000_000];
-        let expected = ConsumeQueueAndIndexManifest {
+        let expected = QueueTable {
             queues,
             index_file_names: index_files,
         };
@@ -134,20 +133,14 @@ mod tests {
         let mut bytes = fs::read(&path).unwrap();
         bytes[12] ^= 1;
         fs::write(&path, bytes).unwrap();
-        assert_eq!(
-            read(&path).unwrap(),
-            ConsumeQueueAndIndexManifest::default()
-        );
+        assert_eq!(read(&path).unwrap(), QueueTable::default());
     }
 
     #[test]
     fn a_table_that_cannot_be_read_does_not_count_as_missing() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("queues");
-        assert_eq!(
-            read(&path).unwrap(),
-            ConsumeQueueAndIndexManifest::default()
-        );
+        assert_eq!(read(&path).unwrap(), QueueTable::default());
         fs::create_dir(&path).unwrap();
         assert!(read(&path).is_err());
     }

@@ -57,10 +57,10 @@ const SLOT: usize = 4096;
 /// still valid.
 pub struct DoubleBufferedFile {
     path: PathBuf,
-    handle: Option<DoubleBufferedFileHandle>,
+    handle: Option<OpenSlots>,
 }
 
-struct DoubleBufferedFileHandle {
+struct OpenSlots {
     file: File,
     /// Size of one slot in bytes.
     slot_len: usize,
@@ -134,7 +134,7 @@ impl DoubleBufferedFile {
 
     /// Opens the file and reads it from disk instead of the page cache. The page cache can contain
     /// a save that never reached the disk.
-    fn open(path: &Path) -> io::Result<Option<DoubleBufferedFileHandle>> {
+    fn open(path: &Path) -> io::Result<Option<OpenSlots>> {
         let file = match OpenOptions::new().read(true).write(true).open(path) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -143,14 +143,12 @@ impl DoubleBufferedFile {
         file.sync_data()?;
         crate::fs::platform::drop_page_cache(&file, 0, file.metadata()?.len());
         let bytes = fs::read(path)?;
-        Ok(
-            newest(&bytes).map(|(newest_slot, sequence, _)| DoubleBufferedFileHandle {
-                file,
-                slot_len: bytes.len() / 2,
-                newest_slot,
-                newest_slot_sequence: sequence,
-            }),
-        )
+        Ok(newest(&bytes).map(|(newest_slot, sequence, _)| OpenSlots {
+            file,
+            slot_len: bytes.len() / 2,
+            newest_slot,
+            newest_slot_sequence: sequence,
+        }))
     }
 
     /// Replaces the content. It is durable when the function returns. After an error, the next
@@ -165,7 +163,7 @@ impl DoubleBufferedFile {
     ///
     /// If writing or syncing fails.
     pub fn save(&mut self, content: &[u8]) -> io::Result<()> {
-        let fits = |slots: &DoubleBufferedFileHandle| HEAD + content.len() <= slots.slot_len;
+        let fits = |slots: &OpenSlots| HEAD + content.len() <= slots.slot_len;
         if self.handle.as_ref().is_some_and(fits) {
             return self.save_in_place(content);
         }
@@ -239,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_anywhere_in_a_save_leaves_the_content_before_it_or_the_new_one() {
+    fn a_crash_anywhere_in_a_save_leaves_the_old_or_the_new_content() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         let mut file = DoubleBufferedFile::new(path.clone());
@@ -271,7 +269,7 @@ mod tests {
     /// The content that an earlier process saved last may exist only in the page cache, if its sync
     /// failed. Then the other slot is the only one on disk.
     #[test]
-    fn the_first_save_of_a_life_overwrites_neither_slot() {
+    fn the_first_save_of_a_process_overwrites_neither_slot() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         let mut file = DoubleBufferedFile::new(path.clone());
@@ -300,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_a_whole_slot_is_damaged_and_can_be_made_anew() {
+    fn a_file_without_an_intact_slot_is_damaged_and_can_be_recreated() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         for bytes in [

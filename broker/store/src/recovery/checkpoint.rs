@@ -96,7 +96,7 @@ pub(crate) struct CrashRecoveryCheckpoint {
 }
 
 /// Result of [`CrashRecoveryCheckpoint::read`].
-pub(crate) enum CrashRecoveryCheckpointReadResult {
+pub(crate) enum CheckpointReadResult {
     Valid(CrashRecoveryCheckpoint),
     /// The file `offsets` is missing, incomplete, damaged or of another version.
     Nothing,
@@ -138,7 +138,7 @@ impl CrashRecoveryCheckpoint {
     }
 
     /// Reads the files of a store that a broker may be using, and changes nothing.
-    pub(crate) fn read(root: &Path) -> Result<CrashRecoveryCheckpointReadResult, StoreError> {
+    pub(crate) fn read(root: &Path) -> Result<CheckpointReadResult, StoreError> {
         let read = |name: &str| match fs::read(root.join(name)) {
             Ok(bytes) => Ok(bytes),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -150,11 +150,11 @@ impl CrashRecoveryCheckpoint {
         let saved_offsets = read("offsets")?.first_chunk().and_then(Self::decode);
 
         Ok(match saved_offsets {
-            None => CrashRecoveryCheckpointReadResult::Nothing,
+            None => CheckpointReadResult::Nothing,
             Some(offsets) if Some(offsets.checkpoint) == checkpoint => {
-                CrashRecoveryCheckpointReadResult::Valid(offsets)
+                CheckpointReadResult::Valid(offsets)
             }
-            Some(_) => CrashRecoveryCheckpointReadResult::Outdated,
+            Some(_) => CheckpointReadResult::Outdated,
         })
     }
 
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn offsets_hold_only_beside_their_own_checkpoint_and_whole() {
+    fn saved_offsets_are_valid_only_if_intact_and_matching_the_checkpoint() {
         let dir = tempfile::tempdir().unwrap();
         let (files, checkpoint, none) = StoreCheckpointFiles::open(dir.path()).unwrap();
         assert_eq!((checkpoint, none), (StoreCheckpoint::default(), None));

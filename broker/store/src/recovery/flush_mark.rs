@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_speaks_of_this_run_of_the_kernel_only_and_not_when_it_is_damaged() {
+    fn flush_state_is_ignored_after_a_reboot_or_if_damaged() {
         let dir = tempfile::tempdir().unwrap();
         let (mark, none) = CommitLogFlushStateFile::open(dir.path()).unwrap();
         assert_eq!(none, None);

@@ -182,7 +182,7 @@ mod tests {
     /// Tests each file that a 5.3.3 broker leaves with `storeType=defaultRocksDB` on its own, and
     /// the files of other unsupported kinds of store.
     #[test]
-    fn what_cannot_be_read_is_named() {
+    fn unsupported_store_formats_are_named_in_the_error() {
         for (file, sentence) in [
             ("consumequeue/CURRENT", "belongs to a RocksDB store"),
             ("consumequeue_r/CURRENT", "belongs to a RocksDB store"),

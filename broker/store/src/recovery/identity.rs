@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use super::checkpoint::{CrashRecoveryCheckpoint, CrashRecoveryCheckpointReadResult};
+use super::checkpoint::{CheckpointReadResult, CrashRecoveryCheckpoint};
 use crate::commit_log::frame::FRAME_HEADER;
 use crate::commit_log::record::STORE_TIMESTAMP_HEAD;
 use crate::commit_log::segment::{CommitLogSegments, file_name, numbered_files};
@@ -95,9 +95,7 @@ fn is_log_empty(root: &Path, log_dir: &Path) -> Result<bool, StoreError> {
     };
 
     // A power cut leaves blank files, too, but only if nothing in them was synced.
-    let CrashRecoveryCheckpointReadResult::Valid(saved_offsets) =
-        CrashRecoveryCheckpoint::read(root)?
-    else {
+    let CheckpointReadResult::Valid(saved_offsets) = CrashRecoveryCheckpoint::read(root)? else {
         return Ok(false);
     };
     if saved_offsets.dispatch_synced_phy_offset <= first_range.start {

@@ -24,7 +24,7 @@ pub(super) struct StoreRecoveryInputs {
 
 /// Where to start reading for the queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ConsumeQueueRecoveryStartPoint {
+pub(super) enum QueueRecoveryStart {
     At(u64),
     /// At the newest record that a queue names.
     NewestInQueues,
@@ -48,23 +48,23 @@ impl StoreRecoveryInputs {
     }
 
     /// Where to start reading the log for the queues.
-    pub(super) fn for_queues(&self) -> ConsumeQueueRecoveryStartPoint {
+    pub(super) fn for_queues(&self) -> QueueRecoveryStart {
         let has_nothing = self.recovery_checkpoint.is_none() && self.queue_count == 0;
         if self.is_other_log || self.lacks_queues() || has_nothing {
-            return ConsumeQueueRecoveryStartPoint::At(self.min_phy_offset);
+            return QueueRecoveryStart::At(self.min_phy_offset);
         }
 
         if let Some(offsets) = self.complete_offsets() {
-            return ConsumeQueueRecoveryStartPoint::At(offsets.dispatched_phy_offset);
+            return QueueRecoveryStart::At(offsets.dispatched_phy_offset);
         }
         if let Some(offsets) = &self.recovery_checkpoint {
-            return ConsumeQueueRecoveryStartPoint::At(offsets.dispatch_synced_phy_offset);
+            return QueueRecoveryStart::At(offsets.dispatch_synced_phy_offset);
         }
 
         match self.records_lost_after_phy_offset {
-            Some(synced_end) => ConsumeQueueRecoveryStartPoint::At(synced_end),
-            None if self.was_clean_shutdown => ConsumeQueueRecoveryStartPoint::NewestInQueues,
-            None => ConsumeQueueRecoveryStartPoint::ByCheckpoint,
+            Some(synced_end) => QueueRecoveryStart::At(synced_end),
+            None if self.was_clean_shutdown => QueueRecoveryStart::NewestInQueues,
+            None => QueueRecoveryStart::ByCheckpoint,
         }
     }
 
@@ -135,20 +135,16 @@ mod tests {
     }
 
     #[test]
-    fn queues_are_read_on_from_what_is_certain() {
+    fn queue_recovery_starts_at_the_last_reliable_position() {
         for (case, known, start) in [
-            (
-                "killed or stopped",
-                known(),
-                ConsumeQueueRecoveryStartPoint::At(900),
-            ),
+            ("killed or stopped", known(), QueueRecoveryStart::At(900)),
             (
                 "power cut",
                 StoreRecoveryInputs {
                     is_checkpointed_data_intact: false,
                     ..known()
                 },
-                ConsumeQueueRecoveryStartPoint::At(700),
+                QueueRecoveryStart::At(700),
             ),
             (
                 "a queue is missing",
@@ -156,7 +152,7 @@ mod tests {
                     queue_count: 3,
                     ..known()
                 },
-                ConsumeQueueRecoveryStartPoint::At(100),
+                QueueRecoveryStart::At(100),
             ),
             (
                 "no queue, nothing known",
@@ -164,7 +160,7 @@ mod tests {
                     queue_count: 0,
                     ..without_own()
                 },
-                ConsumeQueueRecoveryStartPoint::At(100),
+                QueueRecoveryStart::At(100),
             ),
             (
                 "the newest records are lost",
@@ -172,7 +168,7 @@ mod tests {
                     records_lost_after_phy_offset: Some(700),
                     ..without_own()
                 },
-                ConsumeQueueRecoveryStartPoint::At(700),
+                QueueRecoveryStart::At(700),
             ),
             (
                 "Apache's broker stopped",
@@ -180,12 +176,12 @@ mod tests {
                     was_clean_shutdown: true,
                     ..without_own()
                 },
-                ConsumeQueueRecoveryStartPoint::NewestInQueues,
+                QueueRecoveryStart::NewestInQueues,
             ),
             (
                 "Apache's broker was killed",
                 without_own(),
-                ConsumeQueueRecoveryStartPoint::ByCheckpoint,
+                QueueRecoveryStart::ByCheckpoint,
             ),
         ] {
             assert_eq!(known.for_queues(), start, "{case}");
@@ -193,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn the_index_is_read_on_from_its_last_record() {
+    fn index_recovery_starts_at_the_last_indexed_record() {
         let no_keys = |recovery_offsets_intact| {
             let mut known = known();
             known
@@ -227,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_behind_the_log_is_its_beginning() {
+    fn a_start_past_the_end_of_the_log_becomes_its_beginning() {
         assert_eq!(known().clamp_to_log(1001), 100);
         assert_eq!(known().clamp_to_log(1000), 1000);
         assert_eq!(known().clamp_to_log(50), 100);

@@ -20,7 +20,7 @@ impl MessageStore {
     ///
     /// If the store is unwritable, busy or not the leader, or a message exceeds a limit.
     pub fn append(&self, messages: &[PutMessage<'_>]) -> Result<AppendResult, PutError> {
-        self.append_with(AppendPriorityOnFullDisk::Producer, messages)
+        self.append_with(AppendPriority::Producer, messages)
     }
 
     /// Like [`MessageStore::append`], but `priority` decides whether a full disk refuses the
@@ -31,7 +31,7 @@ impl MessageStore {
     /// If the store is unwritable, busy or not the leader, or a message exceeds a limit.
     pub fn append_with(
         &self,
-        priority: AppendPriorityOnFullDisk,
+        priority: AppendPriority,
         messages: &[PutMessage<'_>],
     ) -> Result<AppendResult, PutError> {
         let mut encoded = SmallVec::<[_; 1]>::new();
@@ -57,7 +57,7 @@ impl MessageStore {
     /// If the store is unwritable, busy or not the leader, or a message exceeds a limit.
     pub fn append_with_state(
         &self,
-        priority: AppendPriorityOnFullDisk,
+        priority: AppendPriority,
         before: Option<PutMessage<'_>>,
         messages: &[PutMessage<'_>],
         after: PutMessage<'_>,
@@ -113,8 +113,7 @@ impl MessageStore {
         encoded: &mut SmallVec<[EncodedRecord<'a>; 1]>,
     ) -> Result<(), PutError> {
         let record_limit = body_limit.saturating_add(record::RECORD_OVERHEAD);
-        let mut light_queue_counts =
-            crate::consume_queue::lmq_dispatch::BatchRecordCountsByLmqName::new();
+        let mut light_queue_counts = crate::consume_queue::lmq_dispatch::BatchRecordCounts::new();
         encoded.reserve(messages.len());
 
         for message in messages {
@@ -430,7 +429,7 @@ impl MessageStore {
     ///
     /// If the store is unwritable or busy, or `position` is not the end of the log.
     pub fn append_raw(&self, position: u64, bytes: &[u8]) -> Result<u64, PutError> {
-        self.check_writable(AppendPriorityOnFullDisk::Essential, || bytes.len())?;
+        self.check_writable(AppendPriority::Essential, || bytes.len())?;
 
         let mut state = self.append_state.lock();
         let end = state.tail_cache_writer.next_phy_offset;

@@ -203,7 +203,7 @@ impl MessageStore {
         let mut manifest = None;
         if must_sync && let Some((table_end, queue_ends)) = table_snapshot {
             let index_files = self.index.as_ref().map(IndexService::names);
-            manifest = Some(queue_table::ConsumeQueueAndIndexManifest {
+            manifest = Some(queue_table::QueueTable {
                 queues: self.queues.durable_ranges(&queue_ends),
                 index_file_names: index_files.unwrap_or_default(),
             });
@@ -235,7 +235,7 @@ impl MessageStore {
 
     /// Whether enough time has passed, or enough bytes were dispatched, since queues and index were
     /// last synced.
-    fn is_queue_sync_due(&self, state: &StoreCheckpointWriterState) -> bool {
+    fn is_queue_sync_due(&self, state: &CheckpointWriter) -> bool {
         let unsynced_bytes = self
             .confirm_offset()
             .saturating_sub(state.dispatch_synced_phy_offset);
@@ -268,7 +268,7 @@ impl MessageStore {
     /// log is indexed again from the last record that was written.
     fn update_index(
         &self,
-        state: &mut StoreCheckpointWriterState,
+        state: &mut CheckpointWriter,
         dispatched_end: u64,
         must_write: bool,
     ) -> Result<(), StoreError> {
@@ -291,7 +291,7 @@ impl MessageStore {
     /// Brings the checkpoint and the offsets in `state` up to date, without writing them.
     fn update_recovery_checkpoint(
         &self,
-        state: &mut StoreCheckpointWriterState,
+        state: &mut CheckpointWriter,
         progress: &DispatchProgress,
         are_queues_synced: bool,
     ) {
@@ -491,7 +491,7 @@ mod tests {
     use crate::put::{PutMessage, TagsCode};
 
     #[test]
-    fn no_file_is_prepared_for_a_log_that_was_given_up() {
+    fn no_segment_is_preallocated_for_a_log_that_was_reset() {
         const SIZE: u64 = 1 << 20;
         let dir = tempfile::tempdir().unwrap();
         let mut config = StoreConfig::new(dir.path());
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn what_arrives_while_offsets_are_saved_is_not_said_to_be_on_disk() {
+    fn records_appended_while_offsets_are_saved_are_not_reported_as_synced() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = StoreConfig::new(dir.path());
         config.segment_size = 1 << 20;

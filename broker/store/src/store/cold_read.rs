@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_read_reaches_over_what_is_wanted_and_close() {
+    fn reads_of_nearby_wanted_records_are_coalesced() {
         const FAR: i64 = MAX_GAP as i64 + 1;
         const LONG: i32 = MAX_READ_BYTES as i32;
         for (units, count, bytes, end) in [

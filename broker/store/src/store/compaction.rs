@@ -2,7 +2,7 @@
 //! deleted: those that are still the newest of their key.
 //!
 //! The caller appends them again ([`MessageStore::append_copies`]). While a
-//! [`QueueRangeCompactionScan`] exists, each append to its queue marks the keys that it replaces,
+//! [`CompactionScan`] exists, each append to its queue marks the keys that it replaces,
 //! under the same lock that gives records their order. So a copy never comes after a newer record
 //! of its key.
 
@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 use crate::commit_log::record::StoredRecord;
 use crate::consume_queue::{ConsumeQueue, CqUnit};
 use crate::error::{NotWritableReason, PutError, StoreError};
-use crate::put::{AppendPriorityOnFullDisk, AppendResult, PutMessage};
+use crate::put::{AppendPriority, AppendResult, PutMessage};
 use crate::store::MessageStore;
 
 /// Maximum number of keys that one scan remembers: as many as a hash table of 2^18 entries holds,
@@ -32,7 +32,7 @@ type CompactionKeyHash = [u64; 2];
 
 /// The newest record of a key within the scanned part of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CompactionKeyNewestRecord {
+pub struct NewestKeyRecord {
     key: CompactionKeyHash,
     /// Byte position of the record in the commit log.
     pub phy_offset: u64,
@@ -84,12 +84,12 @@ impl CompactionOffsetMap {
     }
 
     /// The records without a newer one, in the order of the log.
-    fn to_copy(&self) -> Vec<CompactionKeyNewestRecord> {
-        let mut records: Vec<CompactionKeyNewestRecord> = self
+    fn to_copy(&self) -> Vec<NewestKeyRecord> {
+        let mut records: Vec<NewestKeyRecord> = self
             .locations
             .iter()
             .filter(|(_, location)| !location.is_superseded)
-            .map(|(&key, location)| CompactionKeyNewestRecord {
+            .map(|(&key, location)| NewestKeyRecord {
                 key,
                 phy_offset: location.phy_offset,
                 size: location.size,
@@ -108,7 +108,7 @@ pub(crate) struct QueueUnderCompaction {
 
 /// The newest record of each key in one part of a queue, except for keys that have a newer record
 /// after that part.
-pub struct QueueRangeCompactionScan<'a> {
+pub struct CompactionScan<'a> {
     store: &'a MessageStore,
     queue: &'a Arc<ConsumeQueue>,
     /// Where the next part begins, if this one is not the last.
@@ -147,7 +147,7 @@ impl MessageStore {
     /// that begin below the log position `below`.
     ///
     /// If there are too many keys, the scan covers only a part
-    /// ([`QueueRangeCompactionScan::next_part_offset`]). Only one scan can exist at a time. Reads
+    /// ([`CompactionScan::next_part_offset`]). Only one scan can exist at a time. Reads
     /// the log, and returns an error if `stopped` is set meanwhile.
     ///
     /// # Errors
@@ -159,7 +159,7 @@ impl MessageStore {
         from: i64,
         below: u64,
         stopped: &AtomicBool,
-    ) -> Result<QueueRangeCompactionScan<'a>, StoreError> {
+    ) -> Result<CompactionScan<'a>, StoreError> {
         self.newest_of(queue, (from, below), MAX_KEYS, stopped)
     }
 
@@ -170,7 +170,7 @@ impl MessageStore {
         (from, below): (i64, u64),
         max_keys: usize,
         stopped: &AtomicBool,
-    ) -> Result<QueueRangeCompactionScan<'a>, StoreError> {
+    ) -> Result<CompactionScan<'a>, StoreError> {
         let mut newest_by_key = CompactionOffsetMap::default();
         let mut next_part_offset = None;
         let next_offset = self.read_keys(queue, from, stopped, |offset, unit, entry| {
@@ -206,7 +206,7 @@ impl MessageStore {
         });
         queue.watch(true);
 
-        Ok(QueueRangeCompactionScan {
+        Ok(CompactionScan {
             store: self,
             queue,
             next_part_start_queue_offset: next_part_offset,
@@ -286,10 +286,10 @@ impl MessageStore {
     /// As [`MessageStore::append`]; also [`PutError::Busy`] if a copy is outdated.
     pub fn append_copies(
         &self,
-        copies: &[(CompactionKeyNewestRecord, PutMessage<'_>)],
+        copies: &[(NewestKeyRecord, PutMessage<'_>)],
     ) -> Result<AppendResult, PutError> {
         let messages: Vec<PutMessage<'_>> = copies.iter().map(|(_, message)| *message).collect();
-        self.check_writable(AppendPriorityOnFullDisk::Essential, || {
+        self.check_writable(AppendPriority::Essential, || {
             copies.iter().map(|(record, _)| record.size as usize).sum()
         })?;
 
@@ -306,7 +306,7 @@ impl MessageStore {
         })
     }
 
-    fn is_newest(&self, record: &CompactionKeyNewestRecord) -> bool {
+    fn is_newest(&self, record: &NewestKeyRecord) -> bool {
         let compaction = self.queue_under_compaction.lock();
         let location = compaction
             .as_ref()
@@ -329,7 +329,7 @@ impl MessageStore {
     }
 }
 
-impl QueueRangeCompactionScan<'_> {
+impl CompactionScan<'_> {
     /// The queue offset at which the next scan of this queue must begin; `None` if this scan covers
     /// the last part.
     pub fn next_part_offset(&self) -> Option<i64> {
@@ -374,17 +374,17 @@ impl QueueRangeCompactionScan<'_> {
     }
 
     /// The records that must be copied: no newer one was appended for their keys.
-    pub fn to_copy(&self) -> Vec<CompactionKeyNewestRecord> {
+    pub fn to_copy(&self) -> Vec<NewestKeyRecord> {
         self.change(|newest| newest.to_copy())
     }
 
     /// Whether this record is still the newest of its key.
-    pub fn is_newest(&self, record: &CompactionKeyNewestRecord) -> bool {
+    pub fn is_newest(&self, record: &NewestKeyRecord) -> bool {
         self.store.is_newest(record)
     }
 
     /// Forgets a record that cannot be read any more.
-    pub fn discard(&self, record: &CompactionKeyNewestRecord) {
+    pub fn discard(&self, record: &NewestKeyRecord) {
         self.change(|newest| newest.locations.remove(&record.key));
     }
 
@@ -408,7 +408,7 @@ impl QueueRangeCompactionScan<'_> {
     }
 }
 
-impl Drop for QueueRangeCompactionScan<'_> {
+impl Drop for CompactionScan<'_> {
     fn drop(&mut self) {
         self.queue.watch(false);
         *self.store.queue_under_compaction.lock() = None;
@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn each_key_has_its_newest_record_behind_the_border() {
+    fn compaction_copies_the_newest_record_of_each_key_past_the_border() {
         let (_dir, store) = open(|_| {});
         let queue = store.queue("state", 0).unwrap();
         for round in 0..3 {
@@ -593,7 +593,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_are_taken_though_the_disk_is_too_full_for_messages() {
+    fn compaction_copies_are_accepted_on_a_full_disk() {
         let (_dir, store) = open(|_| {});
         let queue = store.queue("state", 0).unwrap();
         put(&store, &queue, "k", "v");

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use bytes::BytesMut;
 
 use crate::commit_log::record;
-use crate::commit_log::ring::CommitLogTailCacheReader;
+use crate::commit_log::ring::TailCacheReader;
 use crate::consume_queue::{ConsumeQueue, CqUnit, UNIT};
 use crate::put::DispatchedMessage;
 use crate::store::cold_read::ColdReadBuffer;
@@ -540,7 +540,7 @@ impl<'a> QueueScan<'a> {
     #[inline]
     fn copy_from_ring(
         &self,
-        cursor: &mut CommitLogTailCacheReader<'_>,
+        cursor: &mut TailCacheReader<'_>,
         unit: &CqUnit,
         out: &mut BytesMut,
     ) -> Option<RecordCopy> {

@@ -110,7 +110,7 @@ impl MessageStore {
             .map(|(name, end)| (self.queues.light_queue_index.get(name), *end))
             .collect();
 
-        self.check_writable(AppendPriorityOnFullDisk::FollowUp, || properties.len())?;
+        self.check_writable(AppendPriority::FollowUp, || properties.len())?;
         let mut encoded = SmallVec::new();
         self.encode(&messages, usize::MAX, &mut encoded)?;
         let handles = queues_with_end_offset

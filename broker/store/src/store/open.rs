@@ -17,7 +17,7 @@ use crate::consume_queue::ConsumeQueueStore;
 use crate::consume_queue::light::{self, LightQueueIndex};
 use crate::error::StoreError;
 use crate::fs::disk::Disk;
-use crate::index::{IndexService, LastShutdownForIndexRecovery, index_dir};
+use crate::index::{IndexService, IndexShutdownKind, index_dir};
 use crate::recovery::checkpoint::{
     CrashRecoveryCheckpoint, StoreCheckpoint, StoreCheckpointFiles, boot_id, is_same_boot,
 };
@@ -414,15 +414,15 @@ impl PreviousStoreRunState {
     }
 
     /// How the last process ended, as far as the recovery of the index is concerned.
-    pub(super) fn index_shutdown_kind(&self) -> LastShutdownForIndexRecovery {
+    pub(super) fn index_shutdown_kind(&self) -> IndexShutdownKind {
         if self.was_clean_shutdown {
-            return LastShutdownForIndexRecovery::Clean;
+            return IndexShutdownKind::Clean;
         }
         match self.saved_offsets {
             Some(offsets) if !offsets.is_same_boot => {
-                LastShutdownForIndexRecovery::PowerLost(offsets.synced_phy_offset)
+                IndexShutdownKind::PowerLost(offsets.synced_phy_offset)
             }
-            _ => LastShutdownForIndexRecovery::Killed,
+            _ => IndexShutdownKind::Killed,
         }
     }
 }
@@ -561,11 +561,8 @@ mod tests {
 
         assert_eq!(
             own(Some((false, 70))).index_shutdown_kind(),
-            LastShutdownForIndexRecovery::PowerLost(70)
+            IndexShutdownKind::PowerLost(70)
         );
-        assert_eq!(
-            own(None).index_shutdown_kind(),
-            LastShutdownForIndexRecovery::Killed
-        );
+        assert_eq!(own(None).index_shutdown_kind(), IndexShutdownKind::Killed);
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::commit_log::frame::{FRAME_HEADER, RaftFrameHeader};
 use crate::commit_log::record;
-use crate::commit_log::record::{CommitLogRecordKindAndSize, END_FILE_MIN_BLANK, StoredRecord};
+use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekResult, StoredRecord};
 use crate::consume_queue::{ConsumeQueue, CqUnit, partition};
 use crate::error::{ReadError, StoreError};
 use crate::store::{BoundaryType, MessageStore, QueryMessageResult};
@@ -197,7 +197,7 @@ impl MessageStore {
         if !read(END_FILE_MIN_BLANK as usize, &mut bytes)? {
             return Ok(None);
         }
-        let CommitLogRecordKindAndSize::Record { size } = record::peek(&bytes) else {
+        let PeekResult::Record { size } = record::peek(&bytes) else {
             return Ok(None);
         };
 
@@ -238,7 +238,7 @@ impl MessageStore {
         };
 
         let head = read(phy_offset.checked_add(END_FILE_MIN_BLANK)?)?;
-        let CommitLogRecordKindAndSize::Record { size } = record::peek(&head) else {
+        let PeekResult::Record { size } = record::peek(&head) else {
             return None;
         };
         let bytes = read(phy_offset.checked_add(size as u64)?)?;
@@ -404,8 +404,7 @@ impl MessageStore {
 
     /// Notes that this broker accepts messages as a master from now on.
     pub fn record_promotion(&self) {
-        *self.became_master_offset_and_time.lock() =
-            Some((self.appended_offset(), self.clock.monotonic()));
+        *self.last_promotion.lock() = Some((self.appended_offset(), self.clock.monotonic()));
     }
 
     /// Notes that a topic was deleted. If it is created again, running consumers have offsets past
@@ -413,7 +412,7 @@ impl MessageStore {
     /// before, the log position of that promotion is kept.
     pub(crate) fn record_topic_deletion(&self) {
         let now = self.clock.monotonic();
-        let mut promotion = self.became_master_offset_and_time.lock();
+        let mut promotion = self.last_promotion.lock();
         let recent_promotion =
             promotion.filter(|(_, time)| now.saturating_sub(*time) <= CONSUMER_RECONNECT_WINDOW);
         let log_end =
@@ -435,7 +434,7 @@ impl MessageStore {
         &self,
         queue: &ConsumeQueue,
     ) -> Result<Option<i64>, ReadError> {
-        let Some((log_end, promoted_at)) = *self.became_master_offset_and_time.lock() else {
+        let Some((log_end, promoted_at)) = *self.last_promotion.lock() else {
             return Ok(None);
         };
         if self.clock.monotonic().saturating_sub(promoted_at) > CONSUMER_RECONNECT_WINDOW {

@@ -119,7 +119,7 @@ impl MessageStore {
     ///
     /// If the store is unwritable or has no gate, `term` is stale, or entries are pending.
     pub fn open_gate(&self, term: u64) -> Result<(), PutError> {
-        self.check_writable(AppendPriorityOnFullDisk::Essential, || 0)?;
+        self.check_writable(AppendPriority::Essential, || 0)?;
         let mut state = self.append_state.lock();
         if !state.accepts_appends_only_as_leader || term < self.last_entry().term {
             return Err(PutError::NotLeader);

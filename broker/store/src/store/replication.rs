@@ -76,6 +76,7 @@ impl MessageStore {
             index.truncate_to(position)?;
         }
 
+        self.flush_state_file.record_truncation(position)?;
         writer.last_record_phy_offset = last_record;
         self.truncate_commit_log(&mut state, position)?;
         // Count again, because a reader that loaded the count during the truncation may also have
@@ -111,7 +112,6 @@ impl MessageStore {
         state: &mut CommitLogAppendState,
         position: u64,
     ) -> Result<(), StoreError> {
-        self.flush_state_file.record_truncation(position)?;
         self.previous_run_end_phy_offset
             .fetch_min(position, Ordering::AcqRel);
 
@@ -150,7 +150,7 @@ impl MessageStore {
     /// Saves new offsets after a truncation, because the old ones may lie past the end of the log.
     fn reset_saved_offsets(
         &self,
-        checkpoint: &mut StoreCheckpointWriterState,
+        checkpoint: &mut CheckpointWriter,
         last_record_phy_offset: u64,
     ) -> Result<(), StoreError> {
         checkpoint.dispatch_synced_phy_offset = 0;
@@ -310,7 +310,7 @@ impl MessageStore {
     /// visible.
     pub fn require_gate(&self) {
         self.append_state.lock().accepts_appends_only_as_leader = true;
-        self.set_confirm(ConfirmOffsetAdvanceMode::External);
+        self.set_confirm(ConfirmMode::External);
     }
 
     /// Keeps earlier calls of [`MessageStore::advance_confirm`] from making records visible that
@@ -408,11 +408,11 @@ impl MessageStore {
 
             let segment_rest = segment_size - position % segment_size;
             match record::peek(&block[(position - block_start) as usize..]) {
-                CommitLogRecordKindAndSize::Blank { size } if size as u64 == segment_rest => {
+                PeekResult::Blank { size } if size as u64 == segment_rest => {
                     ranges.push((position, position + END_FILE_MIN_BLANK));
                     position += segment_rest;
                 }
-                CommitLogRecordKindAndSize::Record { size } if size as u64 <= segment_rest => {
+                PeekResult::Record { size } if size as u64 <= segment_rest => {
                     if position + size as u64 > to {
                         break;
                     }

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use crate::error::{NotWritableReason, StoreError, error_chain};
 use crate::fs::disk::DiskUsage;
-use crate::put::AppendPriorityOnFullDisk;
+use crate::put::AppendPriority;
 use crate::store::MessageStore;
 
 /// No append may use the last bytes of the disk, which are kept for queues and metadata files. On a
@@ -59,7 +59,7 @@ impl MessageStore {
     #[inline]
     pub fn check_writable(
         &self,
-        priority: AppendPriorityOnFullDisk,
+        priority: AppendPriority,
         bytes: impl FnOnce() -> usize,
     ) -> Result<(), NotWritableReason> {
         match self.writable() {
@@ -74,13 +74,11 @@ impl MessageStore {
 
     /// Whether the part of the disk's reserve that this priority may use has room for `bytes`.
     #[cold]
-    fn fits_in_reserve(&self, priority: AppendPriorityOnFullDisk, bytes: u64) -> bool {
+    fn fits_in_reserve(&self, priority: AppendPriority, bytes: u64) -> bool {
         let off_limits_percent = match priority {
-            AppendPriorityOnFullDisk::Producer => return false,
-            AppendPriorityOnFullDisk::FollowUp => {
-                (100.0 - self.dynamic_config.warning_level_percent()) / 2.0
-            }
-            AppendPriorityOnFullDisk::Essential => 0.0,
+            AppendPriority::Producer => return false,
+            AppendPriority::FollowUp => (100.0 - self.dynamic_config.warning_level_percent()) / 2.0,
+            AppendPriority::Essential => 0.0,
         };
 
         let usage = self.disk_usage(self.log.dir());

@@ -388,14 +388,14 @@ impl MessageStore {
             }
 
             match record::peek(&bytes) {
-                CommitLogRecordKindAndSize::Blank { size } if size as u64 == segment_rest => {
+                PeekResult::Blank { size } if size as u64 == segment_rest => {
                     // The padding may not have arrived completely yet.
                     if position + segment_rest > limit {
                         break;
                     }
                     position += segment_rest;
                 }
-                CommitLogRecordKindAndSize::Record { size } if size as u64 <= segment_rest => {
+                PeekResult::Record { size } if size as u64 <= segment_rest => {
                     if position + size as u64 > limit {
                         break;
                     }

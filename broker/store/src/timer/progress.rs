@@ -38,7 +38,7 @@ pub struct TimerDeliveryProgress {
 pub struct TimerClockRollbackHistory {
     count: u64,
     /// The latest rollbacks, newest first. Unused elements are zero.
-    latest: [TimerProgressBeforeClockRollback; MAX_ROLLBACKS],
+    latest: [ClockRollback; MAX_ROLLBACKS],
 }
 
 impl TimerClockRollbackHistory {
@@ -57,7 +57,7 @@ impl TimerClockRollbackHistory {
 /// The progress before the clock was set back. It still holds for the records below `log_end`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct TimerProgressBeforeClockRollback {
+struct ClockRollback {
     delivered_until: (i64, u64),
     log_end: u64,
 }
@@ -92,7 +92,7 @@ impl TimerDeliveryProgress {
             queue_offset: bytes.get_i64(),
             rollbacks: TimerClockRollbackHistory {
                 count: bytes.get_u64(),
-                latest: std::array::from_fn(|_| TimerProgressBeforeClockRollback {
+                latest: std::array::from_fn(|_| ClockRollback {
                     delivered_until: (bytes.get_i64(), bytes.get_u64()),
                     log_end: bytes.get_u64(),
                 }),
@@ -129,7 +129,7 @@ impl TimerDeliveryProgress {
     /// Moves the read time back after the clock was set back. The delivered records lie below
     /// `log_end`, and stay delivered.
     pub fn roll_back_clock(&mut self, read_time_ms: i64, log_end: u64) {
-        let newest = TimerProgressBeforeClockRollback {
+        let newest = ClockRollback {
             delivered_until: self.delivered_until(),
             log_end,
         };

@@ -22,7 +22,7 @@ fn hand_over(now_ms: i64) -> TimerHandOver {
         precision_ms: 1000,
         roll_window_slots: 172_800,
         timer_log_file_size: 1040,
-        last_record_phy_offset_and_size: Some((99, 100)),
+        last_record_location: Some((99, 100)),
         end_phy_offset: u64::MAX,
     }
 }
@@ -55,7 +55,7 @@ proptest! {
     /// Compares the index with a set. After any sequence of additions, copies, deliveries and
     /// kills, each message is delivered once and in order, and is counted once while it is pending.
     #[test]
-    fn each_message_comes_once_when_it_is_due(steps in steps()) {
+    fn each_timer_message_is_delivered_once_when_it_is_due(steps in steps()) {
         let dir = tempfile::tempdir().unwrap();
         let mut now = 20 * MINUTE;
         let mut index = TimerIndex::open(dir.path().join("timers"), now).unwrap();
@@ -118,7 +118,7 @@ proptest! {
     /// Messages exported to upstream's timer wheel are all read back. A message that is due beyond
     /// the wheel's window is stored in an earlier slot.
     #[test]
-    fn the_files_of_upstream_hold_what_waits(minutes in prop::collection::vec(0..5000_i64, 0..60), is_wheel_stale: bool) {
+    fn pending_messages_round_trip_through_upstream_timer_files(minutes in prop::collection::vec(0..5000_i64, 0..60), is_wheel_stale: bool) {
         let dir = tempfile::tempdir().unwrap();
         let now = 1_797_550_900_000;
         let mut index = TimerIndex::open(timer_dir(dir.path()), now).unwrap();
@@ -151,7 +151,7 @@ proptest! {
 }
 
 #[test]
-fn messages_that_wait_are_counted_by_topic_and_those_taken_back_are_not() {
+fn pending_messages_are_counted_by_topic_except_recalled_ones() {
     let dir = tempfile::tempdir().unwrap();
     let mut index = TimerIndex::open(dir.path().join("timers"), 0).unwrap();
     let other = TimerIndexEntry {
@@ -180,7 +180,7 @@ fn messages_that_wait_are_counted_by_topic_and_those_taken_back_are_not() {
 }
 
 #[test]
-fn a_record_is_due_once_however_it_was_described() {
+fn duplicate_index_entries_of_a_record_are_delivered_once() {
     let directory = tempfile::tempdir().unwrap();
     let mut index = TimerIndex::open(directory.path().to_owned(), 0).unwrap();
     let imported = message(MINUTE, 500);
@@ -195,7 +195,7 @@ fn a_record_is_due_once_however_it_was_described() {
 }
 
 #[test]
-fn progress_is_believed_until_upstream_had_the_store() {
+fn saved_timer_progress_is_trusted_unless_upstream_has_used_the_store() {
     let dir = tempfile::tempdir().unwrap();
     let open = |power_lost, checkpoint: Option<&TimerCheckpoint>| {
         TimerProgressFiles::open(dir.path(), power_lost, checkpoint).unwrap()
@@ -227,7 +227,7 @@ fn progress_is_believed_until_upstream_had_the_store() {
 }
 
 #[test]
-fn units_that_a_power_cut_took_are_left_out() {
+fn timer_units_lost_in_a_power_cut_are_skipped() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("timers");
     let mut index = TimerIndex::open(path.clone(), 0).unwrap();

@@ -51,7 +51,7 @@ pub struct TimerWheelExportParams {
     pub timer_log_file_size: u64,
     /// Position and size of the last record in the index. Apache's broker takes its progress from
     /// the last unit of the timer log.
-    pub last_record_phy_offset_and_size: Option<(u64, u32)>,
+    pub last_record_location: Option<(u64, u32)>,
     /// Records from this position on are not written, because Apache's broker will read them
     /// itself.
     pub end_phy_offset: u64,
@@ -224,7 +224,7 @@ impl ApacheTimerWheelFiles {
 
         let mut log = self.replace_timer_log(params.timer_log_file_size)?;
         let slots = log.push_waiting_messages(index, progress, params, now)?;
-        if let Some((phy_offset, size)) = params.last_record_phy_offset_and_size {
+        if let Some((phy_offset, size)) = params.last_record_location {
             // Apache's broker needs only the position of this unit's record, so the unit goes into
             // a past slot, where it is never delivered.
             let due_ms = progress.read_time_ms.div_euclid(precision) * precision - precision;

@@ -87,7 +87,7 @@ impl StoreModel {
 }
 
 #[test]
-fn whoever_finds_a_writer_may_leave_its_work_to_it() {
+fn the_active_writer_also_writes_concurrent_appends() {
     every_order(|| {
         let log = StoreModel::new();
         let others: Vec<_> = (0..2)
@@ -107,7 +107,7 @@ fn whoever_finds_a_writer_may_leave_its_work_to_it() {
 }
 
 #[test]
-fn a_writer_that_gives_up_after_its_rounds_says_so() {
+fn a_writer_that_runs_out_of_rounds_reports_unfinished_work() {
     every_order(|| {
         let log = StoreModel::new();
         let other = {
@@ -134,7 +134,7 @@ fn a_writer_that_gives_up_after_its_rounds_says_so() {
 
 /// Models the functions that lock the writer for another purpose, for example to save offsets.
 #[test]
-fn who_kept_writers_away_looks_for_what_they_left() {
+fn appends_blocked_by_the_writer_lock_are_written_after_unlock() {
     every_order(|| {
         let log = StoreModel::new();
         let other = {
@@ -192,7 +192,7 @@ fn a_reader_of_the_ring_gets_what_was_pushed_or_nothing() {
 }
 
 #[test]
-fn the_writer_reads_what_others_append_behind_it() {
+fn the_writer_reads_concurrent_appends_from_the_tail_cache() {
     every_order(|| {
         let (ring, tail) = CommitLogTailCache::new(3 * CHUNK, 0);
         let shared = Arc::new((ring, Mutex::new(tail), AtomicU64::new(0)));
@@ -268,7 +268,7 @@ fn no_request_for_a_flush_is_lost() {
 }
 
 #[test]
-fn a_wake_up_before_the_sleep_counts() {
+fn a_wakeup_before_the_sleep_is_not_lost() {
     every_order(|| {
         let shared = Arc::new((WakeSignal::default(), AtomicBool::new(false)));
         let sleeper = {
@@ -288,7 +288,7 @@ fn a_wake_up_before_the_sleep_counts() {
 /// Each response waits for the end position of its message. The writer raises the watermark and
 /// then releases the responses.
 #[test]
-fn every_answer_is_given_once() {
+fn every_waiting_response_is_released_exactly_once() {
     every_order(|| {
         struct SharedModelState {
             waiters: CommitLogOffsetWaiters<u64>,
@@ -338,7 +338,7 @@ fn every_answer_is_given_once() {
 /// When the store fails, it first sets a flag and then fails all waiting responses. A sender first
 /// queues its response and then checks the flag.
 #[test]
-fn no_answer_waits_for_a_log_that_has_failed() {
+fn no_response_keeps_waiting_after_the_log_fails() {
     every_order(|| {
         let shared = Arc::new((
             CommitLogOffsetWaiters::default(),

@@ -4,14 +4,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use store::{
-    BoundaryType, ConfirmOffsetAdvanceMode, GetMessageStatus, MessageFilter, MessageStore,
-    PropertyFilter, PutError,
+    BoundaryType, ConfirmMode, GetMessageStatus, MessageFilter, MessageStore, PropertyFilter,
+    PutError,
 };
 
 use crate::common::*;
 
 #[test]
-fn what_is_appended_is_read_hot_then_cold_after_each_kind_of_restart() {
+fn messages_are_read_from_memory_and_from_disk_after_each_kind_of_restart() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(small(dir.path()));
     let wanted: Vec<Vec<u8>> = (0..300).map(|i| vec![i as u8; 100 + i]).collect();
@@ -51,7 +51,7 @@ fn what_is_appended_is_read_hot_then_cold_after_each_kind_of_restart() {
 }
 
 #[test]
-fn a_topic_that_is_made_again_is_new_to_consumers_that_have_read_the_old_one() {
+fn a_recreated_topic_is_new_to_consumers_of_the_deleted_one() {
     const BEGIN: i64 = 1_700_000_000_000;
     let dir = tempfile::tempdir().unwrap();
     let clock = TestClock::at(BEGIN);
@@ -102,7 +102,7 @@ fn a_second_store_on_the_same_log_is_refused() {
 }
 
 #[test]
-fn statuses_and_limits_are_upstream_s() {
+fn read_statuses_and_limits_match_upstream() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(small(dir.path()));
     let status = |topic: &str, offset| {
@@ -182,7 +182,7 @@ impl PropertyFilter for EveryNthFilter {
 }
 
 #[test]
-fn a_filter_of_rare_messages_is_answered_once_for_many_and_not_on_a_thread_that_must_not_block() {
+fn a_selective_filter_scans_many_messages_in_one_blocking_read() {
     const COUNT: i64 = 3_000;
     let dir = tempfile::tempdir().unwrap();
     let store = open(small(dir.path()));
@@ -201,7 +201,7 @@ fn a_filter_of_rare_messages_is_answered_once_for_many_and_not_on_a_thread_that_
 }
 
 #[test]
-fn listeners_hear_of_records_after_they_can_be_read() {
+fn listeners_are_notified_only_after_records_are_readable() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = small(dir.path());
 
@@ -250,11 +250,11 @@ fn listeners_hear_of_records_after_they_can_be_read() {
 }
 
 #[test]
-fn external_confirm_holds_back_what_is_visible() {
+fn external_confirm_offset_limits_visible_messages() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(small(dir.path()));
     put(&store, "t", 0, b"before");
-    store.set_confirm(ConfirmOffsetAdvanceMode::External);
+    store.set_confirm(ConfirmMode::External);
     let first = put(&store, "t", 0, b"one");
     let second = put(&store, "t", 0, b"two");
     assert_eq!(store.written_offset(), second.end_phy_offset);
@@ -280,7 +280,7 @@ fn external_confirm_holds_back_what_is_visible() {
 }
 
 #[test]
-fn a_confirm_mark_inside_a_record_or_padding_ends_at_the_border_before_it() {
+fn confirm_offset_inside_a_record_or_padding_rounds_down_to_a_record_boundary() {
     let dir = tempfile::tempdir().unwrap();
     let copy_dir = tempfile::tempdir().unwrap();
     let master = open(small(dir.path()));
@@ -331,7 +331,7 @@ fn a_confirm_mark_inside_a_record_or_padding_ends_at_the_border_before_it() {
 }
 
 #[test]
-fn keys_and_times_find_their_records() {
+fn records_are_found_by_key_and_by_time() {
     let dir = tempfile::tempdir().unwrap();
     let clock = TestClock::at(0);
     let store = MessageStore::open(small(dir.path()), clock.clone()).unwrap();
@@ -455,7 +455,7 @@ fn the_checkpoint_covers_the_index_also_before_its_file_is_full() {
 }
 
 #[test]
-fn only_a_record_that_its_queue_lists_is_found_by_its_position() {
+fn lookup_by_position_finds_only_records_listed_in_their_queue() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(small(dir.path()));
     let [kept, unlisted] = ["kept", "deleted"].map(|topic| put(&store, topic, 0, b"a").phy_offset);

@@ -89,7 +89,7 @@ fn ask(store: &MessageStore) {
 }
 
 #[test]
-fn whatever_bytes_the_files_hold_a_store_opens_or_says_why() {
+fn a_store_with_randomly_damaged_files_opens_or_reports_an_error() {
     let made = tempfile::tempdir().unwrap();
     let store = open(small(made.path()));
     for i in 0..120u8 {
@@ -153,7 +153,7 @@ fn whatever_bytes_the_files_hold_a_store_opens_or_says_why() {
 }
 
 #[test]
-fn a_damaged_record_is_never_served_and_costs_no_other() {
+fn a_damaged_record_is_never_served_and_other_records_stay_readable() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(small(dir.path()));
     for i in 0..20u8 {

@@ -192,7 +192,7 @@ fn appends_go_on_while_a_sync_stalls() {
 }
 
 #[test]
-fn too_much_unflushed_is_answered_busy() {
+fn appends_are_rejected_as_busy_above_the_unflushed_limit() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Arc::new(FaultyDisk::default());
     let mut config = small(dir.path());
@@ -228,7 +228,7 @@ fn too_much_unflushed_is_answered_busy() {
 /// A dledger member whose disk is full must reject the leader's entries, still accept entries
 /// without messages, and be able to truncate entries that it could not write.
 #[test]
-fn a_log_of_frames_on_a_full_disk_has_no_room_but_for_entries_of_its_own_and_can_be_cut() {
+fn a_raft_log_on_a_full_disk_accepts_only_control_entries_and_can_be_truncated() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Arc::new(FaultyDisk::default());
     let mut config = small(dir.path());
@@ -288,7 +288,7 @@ fn a_log_of_frames_on_a_full_disk_has_no_room_but_for_entries_of_its_own_and_can
 
 /// Replacing the log must work on a full disk, because it frees the space.
 #[test]
-fn a_log_is_given_up_on_a_full_disk() {
+fn a_raft_log_can_be_discarded_on_a_full_disk() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Arc::new(FaultyDisk::default());
     let mut config = small(dir.path());
@@ -415,7 +415,7 @@ fn store_times_report_a_failed_read() {
 }
 
 #[test]
-fn a_timer_progress_that_cannot_be_read_does_not_count_as_missing() {
+fn unreadable_timer_progress_is_not_treated_as_missing() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("synced");
     assert_eq!(store::synced_timer_progress(&path).unwrap(), None);

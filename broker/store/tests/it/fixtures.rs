@@ -203,22 +203,22 @@ fn take_over(name: &str) {
 }
 
 #[test]
-fn a_store_of_4_9_7_after_a_clean_stop() {
+fn opens_a_4_9_7_store_after_a_clean_stop() {
     take_over("4.9.7-clean");
 }
 
 #[test]
-fn a_store_of_4_9_7_after_kill() {
+fn opens_a_4_9_7_store_after_a_kill() {
     take_over("4.9.7-killed");
 }
 
 #[test]
-fn a_store_of_5_3_3_after_a_clean_stop() {
+fn opens_a_5_3_3_store_after_a_clean_stop() {
     take_over("5.3.3-clean");
 }
 
 #[test]
-fn a_store_of_5_3_3_after_kill() {
+fn opens_a_5_3_3_store_after_a_kill() {
     take_over("5.3.3-killed");
 }
 
@@ -238,7 +238,7 @@ fn without(names: &[&str], name: &str) -> (tempfile::TempDir, Arc<MessageStore>,
 }
 
 #[test]
-fn queues_and_index_come_back_from_the_log_alone() {
+fn queues_and_index_are_rebuilt_from_the_log_alone() {
     for names in [
         &["consumequeue"][..],
         &["index"],

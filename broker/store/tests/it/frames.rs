@@ -64,7 +64,7 @@ fn fill(store: &MessageStore, count: u8) {
 }
 
 #[test]
-fn only_what_is_committed_is_shown_and_all_of_it_after_a_restart() {
+fn exactly_the_committed_entries_are_visible_also_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(framed(dir.path()));
     assert_eq!(
@@ -125,7 +125,7 @@ fn only_what_is_committed_is_shown_and_all_of_it_after_a_restart() {
 }
 
 #[test]
-fn the_earliest_message_is_found_behind_entries_without_records() {
+fn the_earliest_message_is_found_after_entries_without_records() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(framed(dir.path()));
     store.append_entry(1, OWN, b"").unwrap();
@@ -161,7 +161,7 @@ fn copy_tree(from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_follower_holds_the_same_bytes_and_goes_on_as_leader() {
+fn a_follower_has_an_identical_log_and_can_continue_as_leader() {
     let a = tempfile::tempdir().unwrap();
     let b = tempfile::tempdir().unwrap();
     let leader = open(framed(a.path()));
@@ -203,7 +203,7 @@ fn a_follower_holds_the_same_bytes_and_goes_on_as_leader() {
 }
 
 #[test]
-fn what_a_lost_leader_appended_is_rolled_back_with_its_queue_offsets() {
+fn uncommitted_entries_of_a_deposed_leader_are_rolled_back_with_their_queue_offsets() {
     let a = tempfile::tempdir().unwrap();
     let b = tempfile::tempdir().unwrap();
     let old = open(framed(a.path()));
@@ -247,7 +247,7 @@ fn what_a_lost_leader_appended_is_rolled_back_with_its_queue_offsets() {
 /// The position of the next entry must depend only on the last one. This must also hold if the
 /// removed or damaged entry had started a new file.
 #[test]
-fn padding_goes_with_the_entry_that_it_was_made_for() {
+fn padding_is_truncated_with_the_entry_that_caused_it() {
     for torn in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let mut store = open(framed(dir.path()));
@@ -287,7 +287,7 @@ fn padding_goes_with_the_entry_that_it_was_made_for() {
 }
 
 #[test]
-fn the_log_ends_before_the_first_frame_that_is_not_whole() {
+fn recovery_ends_the_log_before_the_first_incomplete_frame() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(framed(dir.path()));
     lead(&store, 1);
@@ -384,7 +384,7 @@ impl store::Clock for RetentionCountingClock {
 }
 
 #[test]
-fn retention_leaves_index_and_term_of_what_it_took() {
+fn retention_keeps_index_and_term_of_the_last_deleted_entry() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = framed(dir.path());
     config.file_reserved_hours = 0;
@@ -439,7 +439,7 @@ fn retention_leaves_index_and_term_of_what_it_took() {
 }
 
 #[test]
-fn a_topic_that_is_made_anew_is_read_from_its_begin_though_a_late_record_came_first() {
+fn a_recreated_topic_starts_at_zero_despite_a_late_record_of_the_deleted_one() {
     let dir = tempfile::tempdir().unwrap();
     let other = tempfile::tempdir().unwrap();
     let store = open(framed(dir.path()));
@@ -485,7 +485,7 @@ fn nothing_is_appended_to_a_topic_while_it_is_refused() {
 }
 
 #[test]
-fn a_log_that_is_given_up_goes_on_where_the_leader_s_begins() {
+fn a_discarded_log_restarts_at_the_first_entry_of_the_leader() {
     let a = tempfile::tempdir().unwrap();
     let b = tempfile::tempdir().unwrap();
     let leader = open(framed(a.path()));
@@ -564,7 +564,7 @@ fn the_log_of_one_mode_is_refused_in_the_other() {
 /// After a power cut that damaged the end of the log, recovery starts reading where queues and
 /// index were last synced.
 #[test]
-fn a_restart_after_a_power_cut_reads_the_tail_alone() {
+fn recovery_after_a_power_cut_reads_only_the_log_tail() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(framed(dir.path()));
     lead(&store, 1);

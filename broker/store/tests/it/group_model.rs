@@ -365,7 +365,7 @@ impl ModelMember {
 proptest! {
     #![proptest_config(ProptestConfig { cases: cases(32), max_shrink_iters: 200, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
-    fn the_log_of_a_group_is_a_vec_whatever_happens_to_it(ops in prop::collection::vec(op(), 1..40)) {
+    fn raft_log_matches_a_vec_model_after_random_operations(ops in prop::collection::vec(op(), 1..40)) {
         let dir = tempfile::tempdir().unwrap();
         let mut member = ModelMember::new(dir.path());
         member.run(RaftLogOp::Lead);

@@ -238,7 +238,7 @@ fn an_incomplete_last_entry_is_left_out() {
 }
 
 #[test]
-fn a_member_that_looks_for_the_converted_log_elsewhere_does_not_begin_an_empty_one() {
+fn a_wrong_path_to_the_converted_log_is_rejected() {
     let member = JavaMember::of("4.9.7-dledger");
     member.convert(&RealDisk).unwrap();
     let mut config = member.config(&member.to);
@@ -247,7 +247,7 @@ fn a_member_that_looks_for_the_converted_log_elsewhere_does_not_begin_an_empty_o
 }
 
 #[test]
-fn damage_is_reported() {
+fn damage_in_a_java_log_is_reported() {
     let member = JavaMember::of("4.9.7-dledger");
     let files = fs::read_dir(&member.paths.data_dirs[0]).unwrap().count() as u64;
     let last_file = (files - 1) * FILE_SIZE;

@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime};
 
 use fastrand::Rng;
 use store::{
-    AppendResult, BoundaryType, ConfirmOffsetAdvanceMode, MessageStore, PendingLightQueueRemoval,
-    PutError, PutMessage, STATE_TOPIC, StoreBackgroundTaskKind, StoreConfig, TagsCode,
+    AppendResult, BoundaryType, ConfirmMode, MessageStore, PendingLightQueueRemoval, PutError,
+    PutMessage, STATE_TOPIC, StoreBackgroundTaskKind, StoreConfig, TagsCode,
 };
 
 use crate::common::*;
@@ -281,7 +281,7 @@ fn a_removal_waits_for_its_confirmation_and_loses_no_message_that_races_with_it(
     send(&store, &[queue]);
     send(&store, &[queue]);
     assert!(matches!(remove(&store, queue, 1), Err(PutError::Busy(_))));
-    store.set_confirm(ConfirmOffsetAdvanceMode::External);
+    store.set_confirm(ConfirmMode::External);
     let removal = remove(&store, queue, 2).unwrap();
     let late = send(&store, &[queue]);
     assert_eq!(range(&store, queue), (0, 2));
@@ -305,7 +305,7 @@ fn a_removal_waits_for_its_confirmation_and_loses_no_message_that_races_with_it(
 }
 
 #[test]
-fn offsets_begin_again_only_when_a_removal_is_finished() {
+fn offsets_restart_at_zero_only_after_a_removal_is_finished() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(config(dir.path()));
     let queue = QUEUES[2];
@@ -320,7 +320,7 @@ fn offsets_begin_again_only_when_a_removal_is_finished() {
 }
 
 #[test]
-fn a_start_without_the_setting_knows_where_the_queues_end() {
+fn end_offsets_of_light_queues_are_known_with_lmq_disabled() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(config(dir.path()));
     send(&store, &[QUEUES[0]]);
@@ -333,7 +333,7 @@ fn a_start_without_the_setting_knows_where_the_queues_end() {
 }
 
 #[test]
-fn queues_are_exported_as_files_and_taken_over_from_them() {
+fn light_queues_are_exported_to_and_imported_from_queue_files() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(config(dir.path()));
     let expired = QUEUES[1];

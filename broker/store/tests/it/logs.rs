@@ -23,7 +23,7 @@ fn copy(from: &MessageStore, to: &MessageStore, chunk: usize) {
 }
 
 #[test]
-fn a_copy_in_chunks_of_any_size_is_byte_for_byte_the_same_and_can_take_over() {
+fn a_log_replicated_in_chunks_of_any_size_is_identical_and_can_take_over() {
     for chunk in [1, 7, 1_000, 32 << 10] {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let master = open(small(dirs[0].path()));
@@ -80,7 +80,7 @@ fn a_copy_in_chunks_of_any_size_is_byte_for_byte_the_same_and_can_take_over() {
 }
 
 #[test]
-fn a_half_received_record_is_not_visible_and_can_be_cut() {
+fn a_partly_received_record_is_invisible_and_can_be_truncated() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let master = open(small(dirs[0].path()));
     let slave = open(small(dirs[1].path()));
@@ -138,7 +138,7 @@ fn an_empty_store_can_begin_at_any_segment() {
 }
 
 #[test]
-fn a_copy_that_was_emptied_can_begin_elsewhere_without_being_opened_again() {
+fn an_emptied_replica_can_start_at_another_position_without_reopening() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let master = open(small(dirs[0].path()));
     for i in 0..40u8 {
@@ -159,7 +159,7 @@ fn a_copy_that_was_emptied_can_begin_elsewhere_without_being_opened_again() {
 }
 
 #[test]
-fn expired_segments_go_and_minimum_offsets_rise() {
+fn expired_segments_are_deleted_and_minimum_offsets_rise() {
     let dir = tempfile::tempdir().unwrap();
     let clock = TestClock::at(1_700_000_000_000);
     let mut config = small(dir.path());
@@ -224,7 +224,7 @@ fn expired_segments_go_and_minimum_offsets_rise() {
 }
 
 #[test]
-fn a_deleted_topic_begins_anew_at_zero() {
+fn a_deleted_topic_restarts_at_offset_zero() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(small(dir.path()));
     for _ in 0..70 {
@@ -284,7 +284,7 @@ fn many_queues_open_at_once_and_lazily() {
 }
 
 #[test]
-fn a_damaged_queue_comes_back_from_the_log() {
+fn a_damaged_queue_is_rebuilt_from_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(small(dir.path()));
     for i in 0..130u8 {
@@ -335,7 +335,7 @@ fn a_damaged_queue_comes_back_from_the_log() {
 
 /// This must also work without the table of queues, because stores of Java brokers do not have it.
 #[test]
-fn the_lost_first_files_of_a_long_queue_come_back_from_the_log() {
+fn the_lost_first_files_of_a_long_queue_are_rebuilt_from_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(small(dir.path()));
     for i in 0..230u8 {
@@ -501,7 +501,7 @@ fn index_files_are_deleted_while_queries_read_them() {
 /// With SYNC_FLUSH, a background thread writes zeros after the end of the log. They must never
 /// overwrite messages.
 #[test]
-fn zeroing_ahead_never_meets_the_writer() {
+fn zeroing_ahead_never_overwrites_messages() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = small(dir.path());
     config.flush = store::FlushDiskType::SyncFlush;

@@ -131,7 +131,7 @@ fn check(root: &Path, places: &RecordRanges, is_lost: impl Fn(u64, u64) -> bool,
 }
 
 #[test]
-fn log_files_that_are_missing_are_passed_over_whatever_else_is() {
+fn missing_log_files_are_skipped_even_if_other_files_are_missing_too() {
     let losses = [
         (&[1][..], &[][..]),
         (&[0, 3, 4], &[]),
@@ -175,7 +175,7 @@ fn log_files_that_are_missing_are_passed_over_whatever_else_is() {
 
 /// The last file with messages is missing. The file after it exists but is still empty.
 #[test]
-fn the_last_log_file_with_messages_is_missing() {
+fn recovers_without_the_last_log_file_that_has_messages() {
     for shutdown in SHUTDOWNS {
         let (dir, places) = filled(shutdown);
         let last = places[COUNT - 1].0 / SEGMENT;
@@ -217,7 +217,7 @@ fn a_log_file_that_is_put_back_is_served_again() {
 }
 
 #[test]
-fn retention_goes_over_a_missing_log_file() {
+fn retention_continues_past_a_missing_log_file() {
     let (dir, places) = filled(Shutdown::Clean);
     fs::remove_file(log_file(dir.path(), 1)).unwrap();
     let clock = TestClock::at(START_MS + 1000 * COUNT as i64);
@@ -233,7 +233,7 @@ fn retention_goes_over_a_missing_log_file() {
 
 /// The last files are missing. New messages continue after the remaining ones.
 #[test]
-fn without_its_last_files_the_log_goes_on_where_it_ends() {
+fn a_log_without_its_last_files_continues_after_the_remaining_ones() {
     for shutdown in SHUTDOWNS {
         let (dir, places) = filled(shutdown);
         for nth in 5.. {
@@ -261,7 +261,7 @@ fn without_its_last_files_the_log_goes_on_where_it_ends() {
 }
 
 #[test]
-fn damage_within_a_log_file_takes_what_it_hit_and_no_more() {
+fn damage_within_a_log_file_loses_only_the_affected_records() {
     for beside in [
         &[][..],
         &["consumequeue"],
@@ -306,7 +306,7 @@ fn damage_within_a_log_file_takes_what_it_hit_and_no_more() {
 }
 
 #[test]
-fn consume_queues_come_back_whichever_of_their_files_is_missing() {
+fn consume_queues_are_rebuilt_whichever_of_their_files_is_missing() {
     for shutdown in SHUTDOWNS {
         for gone in [
             "0",
@@ -349,7 +349,7 @@ fn a_truncated_consume_queue_file_is_rebuilt() {
 }
 
 #[test]
-fn the_units_of_a_deleted_topic_are_not_taken_for_missing() {
+fn queue_units_of_a_deleted_topic_are_not_rebuilt_as_missing() {
     for shutdown in SHUTDOWNS {
         for (sent, truncates) in [(0, false), (3, false), (3, true)] {
             let (dir, _) = filled(shutdown);
@@ -442,7 +442,7 @@ fn a_record_whose_keys_span_two_index_files_keeps_them_after_a_kill() {
 }
 
 #[test]
-fn files_of_others_are_left_alone() {
+fn unrelated_files_in_the_store_directory_are_left_alone() {
     let (dir, places) = filled(Shutdown::Clean);
     let root = dir.path();
     for directory in [
@@ -478,7 +478,7 @@ fn files_of_others_are_left_alone() {
 }
 
 #[test]
-fn a_damaged_checkpoint_costs_time_and_no_message() {
+fn a_damaged_checkpoint_loses_no_message() {
     for shutdown in SHUTDOWNS {
         for bytes in [
             &[][..],

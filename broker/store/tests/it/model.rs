@@ -402,7 +402,7 @@ pub(crate) fn cases(usual: u32) -> u32 {
 proptest! {
     #![proptest_config(ProptestConfig { cases: cases(48), max_shrink_iters: 200, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
-    fn a_store_is_a_vec_whatever_happens_to_it(ops in prop::collection::vec(op(), 1..40)) {
+    fn store_matches_a_vec_model_after_random_operations(ops in prop::collection::vec(op(), 1..40)) {
         run(ops);
     }
 }
@@ -416,7 +416,7 @@ fn append_to(queue_id: i32, sizes: &[usize], keys: bool) -> StoreOp {
 }
 
 #[test]
-fn a_power_cut_after_retention_took_all_of_a_queue() {
+fn recovers_from_a_power_cut_after_retention_emptied_a_queue() {
     run(vec![
         append_to(3, &[0, 0, 1940, 2800], false),
         append_to(3, &[1628], true),
@@ -437,7 +437,7 @@ fn a_power_cut_after_retention_took_all_of_a_queue() {
 /// A queue that was rebuilt at its first access must be synced before retention deletes the records
 /// that it was rebuilt from.
 #[test]
-fn a_power_cut_after_a_lost_queue_was_rebuilt_and_expired() {
+fn recovers_from_a_power_cut_after_a_lost_queue_was_rebuilt_and_expired() {
     for nth in 0..3 {
         run(vec![
             append_to(1, &[0], false),
@@ -458,7 +458,7 @@ fn a_power_cut_after_a_lost_queue_was_rebuilt_and_expired() {
 /// The index can contain entries of records that were cut from the log. They must not be mistaken
 /// for starts of new records.
 #[test]
-fn a_power_cut_after_a_truncation() {
+fn recovers_from_a_power_cut_after_a_truncation() {
     let append = |sizes: &[usize], keys| append_to(0, sizes, keys);
     run(vec![
         append(&[0], true),

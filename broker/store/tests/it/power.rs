@@ -159,7 +159,7 @@ pub(crate) fn another_boot(root: &Path) {
 }
 
 #[test]
-fn what_a_failed_sync_left_in_memory_alone_does_not_count_as_flushed_after_a_restart() {
+fn data_left_in_the_page_cache_by_a_failed_sync_is_not_flushed_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Arc::new(TornDisk::default());
     let store = open_on(&disk, config(dir.path()));
@@ -190,7 +190,7 @@ fn what_a_failed_sync_left_in_memory_alone_does_not_count_as_flushed_after_a_res
 
 /// The process dies before it learns that a write failed.
 #[test]
-fn what_the_last_life_did_not_see_synced_is_written_once_more() {
+fn unsynced_data_of_a_killed_process_is_rewritten_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Arc::new(TornDisk::default());
     let mut slow = config(dir.path());
@@ -271,7 +271,7 @@ fn queues_that_a_killed_broker_did_not_sync_are_synced_by_the_next_one() {
 /// The file `abort` must be durable. Otherwise, a power cut soon after the start would look like
 /// the clean stop before it.
 #[test]
-fn that_a_store_is_open_is_on_disk_before_anything_is_taken() {
+fn the_abort_file_is_synced_before_messages_are_accepted() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Arc::new(TornDisk::default());
     for _ in 0..2 {
@@ -291,7 +291,7 @@ fn that_a_store_is_open_is_on_disk_before_anything_is_taken() {
 /// A power cut can lose a page of a queue and keep later ones. The old units on these later pages
 /// must not become visible when the queue grows again and retention has deleted their records.
 #[test]
-fn units_behind_a_gap_never_come_back() {
+fn stale_queue_units_after_a_gap_never_become_visible() {
     let dir = tempfile::tempdir().unwrap();
     let config = {
         let mut config = small(dir.path());

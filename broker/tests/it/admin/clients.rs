@@ -5,7 +5,7 @@ use protocol::{RemotingCommand, request_code as code, response_code};
 use super::support::{assert_recorded_shape, consumer, producer, recorded};
 
 #[tokio::test]
-async fn members_learn_of_each_other_and_of_a_lost_connection() {
+async fn consumers_are_notified_when_a_member_joins_or_disconnects() {
     let rig = TestBroker::start().await;
     let first = rig.client();
     let second = rig.client();
@@ -89,7 +89,7 @@ async fn heartbeats_with_unknown_names_and_without_a_group_are_accepted() {
 }
 
 #[tokio::test]
-async fn broadcasting_members_are_not_told() {
+async fn broadcasting_consumers_are_not_notified_of_membership_changes() {
     let rig = TestBroker::start().await;
     let first = rig.client();
     let second = rig.client();
@@ -197,7 +197,7 @@ async fn connections_are_listed_in_the_recorded_shapes() {
 }
 
 #[tokio::test]
-async fn relays_carry_the_clients_answer_back() {
+async fn relayed_requests_return_the_response_of_the_client() {
     let rig = TestBroker::start().await;
     rig.admin.create_topic("T", 1).await;
     let (id, _) = rig.admin.produce("T", 0, "hello", "TAGS\u{1}A\u{2}").await;
@@ -274,7 +274,7 @@ async fn relays_carry_the_clients_answer_back() {
 }
 
 #[tokio::test]
-async fn requests_in_hand_have_a_bound_of_memory() {
+async fn memory_of_relayed_requests_in_flight_is_bounded() {
     let rig = TestBroker::start().await;
     let silent = rig.client();
     silent.answers(|_| None);

@@ -50,7 +50,7 @@ fn text(body: &[u8]) -> String {
 }
 
 #[tokio::test]
-async fn dynamic_keys_count_at_once_and_the_file_keeps_all_that_was_set() {
+async fn dynamic_keys_take_effect_at_once_and_the_file_keeps_all_updates() {
     let rig = TestBroker::builder()
         .config_file("# mine\nbrokerName=broker-a\nmaxMessageSize = 100000\n")
         .start()
@@ -129,7 +129,7 @@ async fn dynamic_keys_count_at_once_and_the_file_keeps_all_that_was_set() {
 }
 
 #[tokio::test]
-async fn keys_of_new_topics_and_of_every_message_count_at_once() {
+async fn keys_for_new_topics_and_for_messages_take_effect_at_once() {
     let rig = TestBroker::start().await;
     let set = async |text: &'static str| {
         let response = rig.admin.with_body(code::UPDATE_BROKER_CONFIG, text).await;
@@ -161,7 +161,7 @@ async fn keys_of_new_topics_and_of_every_message_count_at_once() {
 }
 
 #[tokio::test]
-async fn without_a_file_dynamic_keys_count_until_the_restart_and_others_are_refused() {
+async fn without_a_file_dynamic_keys_apply_until_the_restart_and_others_are_rejected() {
     let rig = TestBroker::start().await;
     let update = |body: &'static str| rig.admin.with_body(code::UPDATE_BROKER_CONFIG, body);
     let done = update("maxMessageSize=65536\n").await;
@@ -307,7 +307,7 @@ async fn statistics_of_topics_and_groups() {
 }
 
 #[tokio::test]
-async fn upkeep_and_what_slaves_ask_for() {
+async fn cleanup_requests_and_metadata_requests_of_slaves_are_served() {
     let rig = TestBroker::start().await;
     for request in [
         code::CLEAN_EXPIRED_CONSUMEQUEUE,
@@ -343,7 +343,7 @@ async fn upkeep_and_what_slaves_ask_for() {
 }
 
 #[tokio::test]
-async fn known_codes_that_are_not_served_say_so() {
+async fn unsupported_request_codes_are_reported_as_such() {
     let rig = TestBroker::start().await;
     for (number, what) in NOT_SERVED.iter().chain(&[(9999, "nothing at all")]) {
         let response = rig.admin.call(*number, &[]).await;
@@ -381,7 +381,7 @@ const NONSENSE: [(&str, &str); 14] = [
 ];
 
 #[tokio::test]
-async fn every_code_is_answered_whatever_it_brings() {
+async fn every_request_code_gets_a_response_despite_invalid_fields() {
     let rig = TestBroker::start().await;
     let codes = (1..=400).chain([513, 901, 907, 2001, 3001, 200_050, 200_151]);
     for number in codes {

@@ -79,7 +79,7 @@ async fn a_delayed_message_arrives_on_time_and_unchanged() {
 }
 
 #[tokio::test]
-async fn what_waits_for_a_queue_that_is_gone_by_then_is_delivered_to_another() {
+async fn a_delayed_message_for_a_removed_queue_is_delivered_to_another_queue() {
     let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     rig.admin.create_topic("T", 4).await;
@@ -97,7 +97,7 @@ async fn what_waits_for_a_queue_that_is_gone_by_then_is_delivered_to_another() {
 }
 
 #[tokio::test]
-async fn what_waits_is_delivered_after_a_restart_and_nothing_twice() {
+async fn delayed_messages_are_delivered_exactly_once_across_a_restart() {
     let rig =
         TestBroker::start_with(|config| config.message_delay_level = "1s 2s".to_owned()).await;
     rig.admin.create_topic("T", 1).await;
@@ -133,7 +133,7 @@ async fn what_waits_is_delivered_after_a_restart_and_nothing_twice() {
 }
 
 #[tokio::test]
-async fn a_returned_message_comes_again_later_and_ends_among_the_dead_letters() {
+async fn a_sent_back_message_is_redelivered_later_and_finally_becomes_a_dead_letter() {
     let rig = TestBroker::start().await;
     rig.admin.create_topic("T", 1).await;
     rig.admin.create_group("G").await;
@@ -204,7 +204,7 @@ async fn a_returned_message_comes_again_later_and_ends_among_the_dead_letters() 
 }
 
 #[tokio::test]
-async fn a_clock_that_is_set_holds_no_delayed_message() {
+async fn a_clock_jump_does_not_hold_up_delayed_messages() {
     let clock = Arc::new(AdjustableClock::default());
     let rig = TestBroker::builder()
         .clock(Arc::clone(&clock))

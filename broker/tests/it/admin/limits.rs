@@ -178,7 +178,7 @@ async fn a_group_that_reads_much_from_disk_is_slowed_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_disk_fails_who_waits_refuses_who_comes_and_a_restart_recovers() {
+async fn a_disk_failure_fails_pending_and_new_sends_until_a_restart() {
     for failing_sync in [true, false] {
         let disk = Arc::new(FaultyDisk::default());
         let port = free_port();
@@ -272,7 +272,7 @@ async fn a_failed_disk_fails_who_waits_refuses_who_comes_and_a_restart_recovers(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_refuses_sends_until_there_is_room_and_keeps_what_it_took() {
+async fn a_full_disk_rejects_sends_until_space_is_freed_and_keeps_accepted_messages() {
     let disk = Arc::new(FaultyDisk::default());
     let rig = TestBroker::builder().disk(disk.clone()).start().await;
     assert_eq!(
@@ -321,7 +321,7 @@ async fn a_full_disk_refuses_sends_until_there_is_room_and_keeps_what_it_took() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
+async fn sends_in_flight_are_bounded_per_connection_and_in_total() {
     const BODY: usize = 16 << 10;
     const PER_CONNECTION: usize = 256 << 10;
     const IN_ALL: usize = 1 << 20;
@@ -491,7 +491,7 @@ async fn readers_far_behind_do_not_hold_up_the_hot_tail() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_retention_took_is_said_to_those_who_ask_for_it() {
+async fn requests_for_messages_deleted_by_retention_report_that_they_are_gone() {
     const MESSAGES: usize = 100;
     const HOUR: Duration = Duration::from_secs(3600);
     let directory = tempfile::tempdir().unwrap();
@@ -582,7 +582,7 @@ async fn what_retention_took_is_said_to_those_who_ask_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn beyond_the_bound_of_long_polls_a_pull_is_answered_at_once() {
+async fn beyond_the_limit_of_long_polls_a_pull_is_answered_at_once() {
     let rig = TestBroker::start_with(|config| config.max_long_polls = 2).await;
     assert_eq!(send(&rig.admin, "first").await.code, response_code::SUCCESS);
     let poll = || {

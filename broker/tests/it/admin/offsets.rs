@@ -11,7 +11,7 @@ use super::support::{assert_recorded_shape, consumer, recorded};
 const QUEUE: [(&str, &str); 3] = [("consumerGroup", "G"), ("topic", "T"), ("queueId", "0")];
 
 #[tokio::test]
-async fn a_new_group_starts_where_nothing_is_skipped() {
+async fn a_new_group_starts_at_an_offset_that_skips_no_message() {
     let rig = TestBroker::start().await;
     rig.admin.create_topic("T", 1).await;
     // The end of an empty queue is its beginning.
@@ -101,7 +101,7 @@ async fn offsets_are_committed_for_known_groups_and_topics_and_survive_a_restart
 }
 
 #[tokio::test]
-async fn progress_of_a_group_in_the_recorded_shapes() {
+async fn consumer_progress_responses_have_the_recorded_shapes() {
     let rig = TestBroker::start().await;
     rig.admin.create_topic("T", 1).await;
     for body in ["a", "b", "c"] {
@@ -339,7 +339,7 @@ async fn a_reset_reaches_the_next_pull_and_holds_off_commits_until_then() {
 }
 
 #[tokio::test]
-async fn the_older_reset_goes_through_the_members() {
+async fn a_client_side_offset_reset_is_sent_to_the_consumers() {
     let rig = TestBroker::start_with(|config| config.use_server_side_reset_offset = false).await;
     rig.admin.create_topic("T", 1).await;
     rig.admin.produce("T", 0, "a", "").await;
@@ -397,7 +397,7 @@ async fn the_older_reset_goes_through_the_members() {
 }
 
 #[tokio::test]
-async fn offsets_by_time_and_limits_of_a_queue() {
+async fn offsets_are_found_by_time_and_at_the_ends_of_a_queue() {
     let rig = TestBroker::start().await;
     rig.admin.create_topic("T", 1).await;
     let at = |name, value| [("topic", "T"), ("queueId", "0"), (name, value)];

@@ -50,7 +50,7 @@ async fn bodies(rig: &TestBroker, count: i64) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_producers_of_open_transactions_are_asked() {
+async fn open_transactions_from_rocksdb_are_checked_with_their_producers() {
     let often = |config: &mut BrokerConfig| {
         (
             config.transaction_check_interval,

@@ -132,13 +132,13 @@ async fn take_over(name: &str) {
 }
 
 #[tokio::test]
-async fn tables_and_delayed_messages_of_4_9_7() {
+async fn takes_over_metadata_and_delayed_messages_of_4_9_7() {
     take_over("4.9.7-clean").await;
     take_over("4.9.7-killed").await;
 }
 
 #[tokio::test]
-async fn tables_and_delayed_messages_of_5_3_3() {
+async fn takes_over_metadata_and_delayed_messages_of_5_3_3() {
     take_over("5.3.3-clean").await;
     take_over("5.3.3-killed").await;
 }

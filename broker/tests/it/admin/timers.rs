@@ -131,7 +131,7 @@ async fn a_message_arrives_when_its_time_has_come_and_not_before() {
 }
 
 #[tokio::test]
-async fn times_that_cannot_be_kept_are_refused() {
+async fn unsupported_delivery_times_are_rejected() {
     let rig = TestBroker::start_with(|config| config.timer_max_delay_sec = 60).await;
     for (properties, expected) in [
         (seconds(61), 13),
@@ -170,7 +170,7 @@ async fn times_that_cannot_be_kept_are_refused() {
 }
 
 #[tokio::test]
-async fn a_recalled_message_never_comes_and_the_others_do() {
+async fn a_recalled_message_is_never_delivered_and_the_others_are() {
     let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     let mut handles = Vec::new();
@@ -300,7 +300,7 @@ async fn a_restart_and_a_kill_lose_nothing_and_deliver_nothing_twice() {
 }
 
 #[tokio::test]
-async fn a_clock_that_was_ahead_lets_no_message_come_early() {
+async fn no_message_is_delivered_early_after_the_clock_was_ahead() {
     let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     rig.admin.produce("T", 0, "first", &seconds(60)).await;
@@ -326,7 +326,7 @@ async fn a_clock_that_was_ahead_lets_no_message_come_early() {
 }
 
 #[tokio::test]
-async fn a_log_file_goes_when_what_waits_in_it_is_copied() {
+async fn a_log_file_is_deleted_once_its_pending_timer_messages_are_copied() {
     let clock = Arc::new(AdjustableClock::default());
     let rig = TestBroker::builder()
         .clock(Arc::clone(&clock))
@@ -369,7 +369,7 @@ async fn a_log_file_goes_when_what_waits_in_it_is_copied() {
 /// A 5.3.3 broker delivered 5 messages and left 21 pending. One of these is due beyond the window
 /// of the timer wheel, so it was stored in an earlier slot.
 #[tokio::test]
-async fn what_waits_in_a_store_of_5_3_3_is_delivered_once_and_the_rest_handed_back() {
+async fn pending_timers_of_a_5_3_3_store_are_delivered_once_and_the_rest_exported() {
     let (directory, _) = super::takeover::unpack("5.3.3-timers");
     let root = directory.path().join("5.3.3-timers");
     std::fs::rename(&root, directory.path().join("store")).unwrap();
@@ -428,7 +428,7 @@ async fn what_waits_in_a_store_of_5_3_3_is_delivered_once_and_the_rest_handed_ba
 }
 
 #[tokio::test]
-async fn a_recall_counts_however_many_records_have_to_be_indexed_before_it() {
+async fn a_recall_takes_effect_however_many_records_are_indexed_before_it() {
     let clock = Arc::new(AdjustableClock::default());
     let start = || {
         let builder = TestBroker::builder().clock(Arc::clone(&clock));

@@ -6,7 +6,7 @@ use super::support::{assert_recorded_shape, consumer, recorded};
 /// Clients that set a namespace make it a part of topic and group names. Newer clients send it in
 /// separate fields instead, and the names without it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn names_with_a_namespace_are_names_like_others() {
+async fn names_with_a_namespace_are_treated_as_ordinary_names() {
     let rig = TestBroker::start().await;
     let admin = &rig.admin;
     admin.heartbeat(&consumer("c", "ns%G", &["ns%T"])).await;
@@ -166,7 +166,7 @@ async fn a_list_of_topics_changes_attributes_as_a_single_topic_does() {
 }
 
 #[tokio::test]
-async fn lists_of_topics_are_taken_whole_or_not_at_all() {
+async fn lists_of_topics_are_applied_atomically() {
     let rig = TestBroker::start().await;
     let list = |name: &str| {
         format!(

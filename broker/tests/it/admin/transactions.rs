@@ -240,7 +240,7 @@ async fn decisions_about_another_message_are_refused_as_upstream_does() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_producer_is_asked_until_it_knows_and_what_it_says_twice_counts_once() {
+async fn a_transaction_is_checked_until_it_is_decided_and_duplicate_decisions_are_ignored() {
     let rig = rig(often).await;
     let admin = &rig.admin;
     register_producer(admin).await;
@@ -294,7 +294,7 @@ async fn a_producer_is_asked_until_it_knows_and_what_it_says_twice_counts_once()
 /// Checks rotate among the producers, because one of them may send only ordinary messages and be
 /// unable to answer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_producer_of_the_group_is_asked_in_its_turn() {
+async fn transaction_checks_rotate_among_the_producers_of_the_group() {
     let rig = rig(often).await;
     let clients = [rig.client(), rig.client(), rig.client()];
     for client in &clients {
@@ -351,7 +351,7 @@ async fn open_half_messages_are_decided_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_asked_for_too_often_can_be_resumed() {
+async fn a_transaction_abandoned_after_too_many_checks_can_be_resumed() {
     let rig = rig(|config| {
         often(config);
         config.transaction_check_max = 2;
@@ -391,7 +391,7 @@ async fn what_was_asked_for_too_often_can_be_resumed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_half_message_with_an_immunity_of_its_own_holds_up_no_other() {
+async fn a_half_message_with_its_own_immunity_time_delays_no_other_check() {
     let clock = Arc::new(AdjustableClock::default());
     let rig = TestBroker::builder()
         .clock(Arc::clone(&clock))
@@ -442,7 +442,7 @@ async fn a_committed_message_may_still_be_delayed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slave_that_becomes_the_master_goes_on_with_them() {
+async fn a_promoted_slave_continues_open_transactions() {
     let rig = rig(|_| {}).await;
     let directory = tempfile::tempdir().unwrap();
     let slave = start_broker(BrokerConfig {
@@ -597,7 +597,7 @@ async fn a_transaction_of_a_deleted_topic_does_not_reach_a_new_one() {
 }
 
 /// Waits until the committed offsets are at the ends of both queues, and restarts the broker.
-async fn restart_behind_all_transactions(rig: TestBroker) -> TestBroker {
+async fn restart_past_all_transactions(rig: TestBroker) -> TestBroker {
     let state = &rig.broker.state;
     eventually("the offsets have passed all messages", async || {
         state.store.request_flush();
@@ -621,7 +621,7 @@ async fn resume(admin: &RecordingClient, given_up: i64) -> RemotingCommand {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_decision_counts_for_as_long_as_its_half_message_is_in_the_log() {
+async fn a_decision_is_remembered_for_as_long_as_its_half_message_is_in_the_log() {
     let rig = rig(often).await;
     let admin = &rig.admin;
     let state = &rig.broker.state;
@@ -657,7 +657,7 @@ async fn a_decision_counts_for_as_long_as_its_half_message_is_in_the_log() {
     let mut rig = rig;
     let decided = [checked, copy, answered, given_up, committed, rolled_back];
     for expected in [3, 4] {
-        rig = restart_behind_all_transactions(rig).await;
+        rig = restart_past_all_transactions(rig).await;
         for half in &decided {
             end_transaction(&rig.admin, half, COMMIT).await;
             assert_eq!(max_offset(&rig.admin, "T").await, expected, "{half:?}");

@@ -27,7 +27,7 @@ fn one(group: &str, messages: i64, online: bool) -> Value {
 }
 
 #[tokio::test]
-async fn what_consumers_have_not_read_is_told_with_their_groups() {
+async fn unread_messages_are_reported_with_their_groups() {
     let rig = TestBroker::start().await;
     rig.admin.create_topic("T", 2).await;
     rig.admin.create_topic("nobody", 1).await;
@@ -78,7 +78,7 @@ async fn what_consumers_have_not_read_is_told_with_their_groups() {
 }
 
 #[tokio::test]
-async fn a_slave_leaves_the_answer_to_its_master() {
+async fn a_slave_leaves_the_unread_report_to_its_master() {
     let rig = TestBroker::start_with(|config| {
         config.broker_id = 1;
         config.broker_role = config::broker::BrokerRole::Slave;
@@ -300,7 +300,7 @@ async fn a_consumer_with_assigned_queues_may_restart_before_its_first_commit() {
 }
 
 #[tokio::test]
-async fn a_queue_without_an_offset_counts_while_its_group_is_offline() {
+async fn a_queue_without_an_offset_counts_as_unread_while_its_group_is_offline() {
     let rig = ten_messages().await;
     rig.admin.create_group("G").await;
     rig.admin.create_topic("T", 2).await;
@@ -452,7 +452,7 @@ async fn a_long_run_of_other_tags_is_no_lag_and_hides_no_wanted_message() {
 }
 
 #[tokio::test]
-async fn messages_in_light_queues_count_until_their_readers_have_read_them() {
+async fn messages_in_light_queues_count_as_unread_until_they_are_consumed() {
     let rig = TestBroker::start_with(|config| {
         config.enable_lmq = true;
         config.enable_multi_dispatch = true;
@@ -480,7 +480,7 @@ async fn messages_in_light_queues_count_until_their_readers_have_read_them() {
 }
 
 #[tokio::test]
-async fn delayed_messages_count_although_the_settings_no_longer_allow_them() {
+async fn delayed_messages_count_as_unread_although_the_settings_no_longer_allow_them() {
     let rig = TestBroker::start().await;
     for delay in ["DELAY\u{1}18\u{2}", "TIMER_DELAY_SEC\u{1}3600\u{2}"] {
         rig.admin.produce("T", 0, "later", delay).await;
@@ -500,7 +500,7 @@ async fn delayed_messages_count_although_the_settings_no_longer_allow_them() {
 }
 
 #[tokio::test]
-async fn lite_topics_count_although_an_ordinary_group_has_read_their_parent() {
+async fn lite_topics_count_as_unread_although_an_ordinary_group_has_read_their_parent() {
     let rig = TestBroker::start().await;
     let created = rig.admin.send(crate::lite::parent_request()).await;
     assert!(created.is_success());

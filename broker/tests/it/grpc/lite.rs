@@ -158,7 +158,7 @@ async fn create_parent_and_group(admin: &RecordingClient) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_simple_consumer_gets_its_lite_topics_and_a_push_consumer_buries_a_message() {
+async fn a_simple_consumer_gets_its_lite_topics_and_a_push_consumer_dead_letters_a_message() {
     let (rig, port) = rig(&Arc::default()).await;
     create_parent_and_group(&rig.admin).await;
     consume_and_take_over(port).await;
@@ -224,7 +224,7 @@ async fn a_simple_consumer_gets_its_lite_topics_and_a_push_consumer_buries_a_mes
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_suspended_message_of_any_topic_keeps_its_attempt() {
+async fn a_suspended_message_of_any_topic_keeps_its_attempt_count() {
     let (rig, port) = rig(&Arc::default()).await;
     let client = GrpcTestClient::connect(port, "client").await;
     let group = r#"{"groupName":"G","retryMaxTimes":1}"#;

@@ -14,7 +14,7 @@ fn poll_for_tags(topic: &str, tags: &str) -> ReceiveMessageRequest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_receive_that_waits_counts_with_its_request() {
+async fn a_waiting_receive_is_charged_for_its_request() {
     const BYTES: usize = 20_000;
     let (rig, port) = rig(&Arc::default()).await;
     let pool = &rig.broker.state.node.memory.long_polls;
@@ -47,7 +47,7 @@ async fn a_receive_that_waits_counts_with_its_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_telemetry_stream_counts_with_its_headers() {
+async fn a_telemetry_stream_is_charged_for_its_headers() {
     let (rig, port) = rig(&Arc::default()).await;
     let pool = &rig.broker.state.node.memory.long_polls;
     let client = GrpcTestClient {
@@ -104,7 +104,7 @@ async fn a_session_keeps_only_what_the_ledger_has_admitted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_that_wait_for_a_client_are_small_or_counted() {
+async fn commands_queued_for_a_client_are_small_or_charged_to_the_budget() {
     let (rig, port) = rig(&Arc::default()).await;
     let client = GrpcTestClient::connect(port, "client").await;
     let (_reports, mut commands, settings) = client.start(producer("X")).await;

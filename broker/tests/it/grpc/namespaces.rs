@@ -235,7 +235,7 @@ async fn only_a_producer_of_the_same_namespace_is_asked_for_a_transaction() {
 }
 
 #[apply(simulated_test!)]
-async fn both_protocols_meet_in_a_namespace() {
+async fn both_protocols_share_the_topics_of_a_namespace() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker(separating(small_config(directory.path()))).await;
     for remoting in NamespacedClient::of(&broker) {
@@ -461,7 +461,7 @@ async fn routes_are_those_of_the_namespace_and_an_invalid_one_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_the_key_namespaces_share_their_topics_and_get_one_warning_each() {
+async fn without_namespace_v2_namespaces_share_their_topics_and_get_one_warning_each() {
     let home = tempfile::tempdir().unwrap();
     let ports = free_ports(2);
     let log = std::fs::File::create(home.path().join("log")).unwrap();

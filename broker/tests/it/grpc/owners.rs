@@ -265,7 +265,7 @@ fn failing(
 }
 
 #[apply(simulated_test!)]
-async fn no_key_moves_while_a_group_is_away_until_the_user_gives_it_up() {
+async fn keys_of_an_unavailable_group_do_not_move_until_the_user_removes_the_group() {
     let mut groups = BrokerGroups::start(&["a", "b"]).await;
     // Each refusal takes half a second, so the group that leaves has few keys.
     groups.update_topic("b", 7, FIFO).await;
@@ -314,7 +314,7 @@ async fn no_key_waits_for_a_group_of_another_cluster_or_for_a_former_name() {
 }
 
 #[apply(simulated_test!)]
-async fn keys_follow_the_settings_of_the_groups() {
+async fn key_placement_follows_the_settings_of_the_broker_groups() {
     let groups = BrokerGroups::start(&["a", "b"]).await;
     // A topic from an Apache broker's store has no `order.placement` attribute, which means the
     // same as `broker`.
@@ -466,7 +466,7 @@ async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_group
 }
 
 #[apply(simulated_test!)]
-async fn beyond_the_limit_of_links_clients_share_one() {
+async fn beyond_the_limit_of_links_clients_share_one_link() {
     let mut groups = BrokerGroups::start(&["b"]).await;
     groups.max_connections = 16;
     groups.start_broker("a").await;

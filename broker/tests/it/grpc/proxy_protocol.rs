@@ -25,7 +25,7 @@ async fn balancer(port: u16) -> std::net::SocketAddr {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_port_serves_a_balancer_and_believes_only_a_trusted_one() {
+async fn every_port_accepts_proxy_headers_but_uses_only_those_of_trusted_balancers() {
     for (trusted, expected) in [("", "127.0.0.1"), ("127.0.0.0/8", "192.0.2.7")] {
         let grpc_port = free_port();
         let cluster = TestCluster::start_with(|config| {

@@ -188,7 +188,7 @@ async fn send_on(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whatever_a_consumer_receives_can_be_sent_on() {
+async fn every_received_message_can_be_resent_with_its_properties() {
     let (rig, port) = rig(&Arc::default()).await;
     let admin = &rig.admin;
     let state = &rig.broker.state;

@@ -97,7 +97,7 @@ async fn only_the_ordered_push_consumer_of_go_gets_one_message_at_a_time() {
 }
 
 #[apply(simulated_test!)]
-async fn a_message_of_a_light_queue_is_acknowledged_at_its_offset_there() {
+async fn a_message_of_a_light_queue_is_acknowledged_at_its_light_queue_offset() {
     const QUEUE: &str = "%LMQ%a|b";
     let port = free_port();
     let clock = Arc::new(AdjustableClock::default());

@@ -5,7 +5,7 @@ use harness::TestCluster;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_broker_is_named_with_its_own_port() {
+async fn routes_list_each_broker_with_its_own_grpc_port() {
     let ports = [free_port(), free_port()];
     let cluster = TestCluster::start_with(|config| config.grpc_server_port = ports[0]).await;
     let directory = tempfile::tempdir().unwrap();
@@ -46,7 +46,7 @@ async fn each_broker_is_named_with_its_own_port() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broker_behind_a_published_port_can_name_the_endpoint_that_was_asked() {
+async fn a_broker_behind_a_published_port_can_advertise_the_endpoint_of_the_request() {
     for (is_set, addresses, is_used) in [(true, 1, true), (true, 2, false), (false, 1, false)] {
         let port = free_port();
         let rig = TestBroker::start_with(|config| {

@@ -249,7 +249,7 @@ async fn generated_messages_arrive_the_same_whichever_protocols_send_and_receive
 }
 
 #[apply(simulated_test!)]
-async fn a_send_is_answered_as_its_mode_promises() {
+async fn a_grpc_send_is_acknowledged_with_the_durability_of_its_mode() {
     for (role, expected) in [
         (BrokerRole::AsyncMaster, code::OK),
         (BrokerRole::SyncMaster, code::HA_NOT_AVAILABLE),
@@ -276,7 +276,7 @@ async fn a_send_is_answered_as_its_mode_promises() {
 }
 
 #[apply(simulated_test!)]
-async fn a_send_waits_for_the_slave_and_one_client_has_only_its_share_of_such_sends() {
+async fn sends_that_wait_for_the_slave_are_limited_per_client() {
     let port = free_port();
     let builder = TestBroker::builder().config(|config| {
         config.grpc_server_port = port;
@@ -414,7 +414,7 @@ pub(super) fn with_accounts(directory: &std::path::Path, accounts: &str) -> Brok
 }
 
 #[apply(simulated_test!)]
-async fn only_a_broker_may_name_a_principal_and_the_request_is_authorized_as_that_one() {
+async fn only_a_broker_may_name_a_principal_whose_permissions_then_apply() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker(with_accounts(directory.path(), PERMISSIONS)).await;
     let forwarded = |topic| {

@@ -57,7 +57,7 @@ async fn failed_sign_ins_are_slowed_down_and_other_calls_of_the_connection_are_n
 }
 
 #[apply(simulated_test!)]
-async fn a_user_leaves_sessions_for_others() {
+async fn one_user_cannot_use_up_all_sessions() {
     let directory = tempfile::tempdir().unwrap();
     let config = BrokerConfig {
         max_connections: 4,

@@ -31,7 +31,7 @@ async fn start(home: &std::path::Path, args: &str, port: u16, line: &str) -> Chi
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broker_with_a_proxy_serves_grpc_as_the_file_of_the_proxy_says() {
+async fn enable_proxy_serves_grpc_as_the_proxy_config_file_says() {
     let home = tempfile::tempdir().unwrap();
     let names = name_server(home.path()).await;
     let ports = free_ports(2);

@@ -101,7 +101,7 @@ async fn tools_find_each_step_of_a_message_by_its_id_and_by_its_keys() {
 }
 
 #[apply(simulated_test!)]
-async fn only_a_client_that_could_write_its_own_trace_leaves_one() {
+async fn traces_are_written_only_for_clients_that_may_publish_to_the_trace_topic() {
     let with_trace = PERMISSIONS.replace("own=PUB|SUB", "own=PUB|SUB, traces=PUB");
     for (accounts, is_enabled, is_on, expected) in [
         (&*with_trace, true, true, 1),

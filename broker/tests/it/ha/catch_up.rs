@@ -9,7 +9,7 @@ use super::support::*;
 use crate::support::*;
 
 #[apply(simulated_test!)]
-async fn a_slave_copies_the_log_from_its_begin_and_what_follows() {
+async fn a_slave_copies_the_existing_log_and_later_messages() {
     let dir = tempfile::tempdir().unwrap();
     let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
     let client = TestClient::of(&master);
@@ -38,7 +38,7 @@ async fn a_slave_copies_the_log_from_its_begin_and_what_follows() {
 /// The master has more files than fit into the tail ring, so it reads them from disk, limited by
 /// the configured rate.
 #[apply(simulated_test!)]
-async fn a_new_slave_gets_all_files_from_disk_and_one_that_was_away_what_it_missed() {
+async fn new_and_returning_slaves_catch_up_from_disk() {
     let dir = tempfile::tempdir().unwrap();
     let config = BrokerConfig {
         max_message_size: 65_536,
@@ -95,7 +95,7 @@ async fn a_new_slave_begins_with_the_oldest_file_that_its_master_still_has() {
 }
 
 #[apply(simulated_test!)]
-async fn a_slave_with_files_of_another_size_says_so_and_follows_nobody() {
+async fn a_slave_with_another_log_file_size_reports_it_and_does_not_replicate() {
     let dir = tempfile::tempdir().unwrap();
     let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
     TestClient::of(&master).sent("x", SUCCESS).await;
@@ -117,7 +117,7 @@ async fn a_slave_with_files_of_another_size_says_so_and_follows_nobody() {
 
 /// Two slaves of one master, and a third that connects while messages are sent.
 #[apply(simulated_test!)]
-async fn slaves_come_while_traffic_goes_on() {
+async fn slaves_connect_under_load() {
     let dir = tempfile::tempdir().unwrap();
     let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
     let mut slaves = Vec::new();
@@ -149,7 +149,7 @@ async fn slaves_come_while_traffic_goes_on() {
 
 /// A slave must not leave its master because name servers restart.
 #[apply(simulated_test!)]
-async fn a_stream_goes_on_while_nobody_knows_where_the_master_is() {
+async fn replication_continues_while_the_name_servers_do_not_list_the_master() {
     let dir = tempfile::tempdir().unwrap();
     let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
     let slave = start_broker(slave(dir.path(), 1)).await;

@@ -81,24 +81,24 @@ async fn diverge(common: usize, by_master: usize, by_slave: usize, length: usize
 }
 
 #[apply(simulated_test!)]
-async fn a_slave_that_is_ahead_is_cut_back() {
+async fn a_slave_that_is_ahead_is_truncated() {
     assert!(diverge(50, 0, 20, 100).await > 0);
 }
 
 #[apply(simulated_test!)]
-async fn ends_that_differ_within_a_file() {
+async fn a_slave_tail_that_diverges_within_a_file_is_replaced() {
     assert!(diverge(50, 20, 20, 100).await > 0);
     assert!(diverge(1, 1, 1, 10).await > 0);
 }
 
 #[apply(simulated_test!)]
-async fn ends_that_differ_by_several_files() {
+async fn a_slave_tail_that_diverges_by_several_files_is_replaced() {
     assert!(diverge(40, 60, 90, 4_000).await > 2 * SEGMENT as u64);
     assert!(diverge(90, 90, 20, 4_000).await > 0);
 }
 
 #[apply(simulated_test!)]
-async fn with_nothing_in_common_a_slave_keeps_what_it_has_and_says_so() {
+async fn a_slave_with_an_unrelated_log_keeps_it_and_reports_it() {
     // This does not depend on which log is longer: a master that lost its volume may have accepted
     // more messages since.
     for (by_master, by_slave) in [(30, 40), (40, 30), (1, 60)] {
@@ -140,12 +140,12 @@ async fn with_nothing_in_common_a_slave_keeps_what_it_has_and_says_so() {
 }
 
 #[apply(simulated_test!)]
-async fn equal_histories_are_left_as_they_are() {
+async fn equal_logs_are_not_truncated() {
     assert_eq!(diverge(60, 30, 0, 4_000).await, 0);
 }
 
 #[apply(simulated_test!)]
-async fn nothing_in_common_is_copied_anew_when_the_masters_log_goes_on_after_the_slaves() {
+async fn a_slave_starts_over_if_the_log_of_its_master_begins_after_its_own_ends() {
     let dir = tempfile::tempdir().unwrap();
     let slave_config = slave(dir.path(), 1);
     alone(&slave_config, bodies("long ago", 10, 4_000)).await;
@@ -180,7 +180,7 @@ async fn a_slave_is_not_emptied_for_an_empty_master() {
 /// A slave with a gap in its log could otherwise replace its master with fewer messages than it
 /// reports.
 #[apply(simulated_test!)]
-async fn a_slave_copies_again_what_its_log_files_miss() {
+async fn a_slave_copies_its_missing_log_files_again() {
     let dir = tempfile::tempdir().unwrap();
     let master_config = master(dir.path(), "ASYNC_MASTER");
     let slave_config = slave(dir.path(), 1);

@@ -288,7 +288,7 @@ async fn a_slave_refuses_what_only_its_master_may_do_and_serves_the_rest() {
 }
 
 #[apply(simulated_test!)]
-async fn tables_are_given_in_pages_to_who_asks_for_pages() {
+async fn metadata_tables_are_paged_only_on_request() {
     let dir = tempfile::tempdir().unwrap();
     let a = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
     let to = TestClient::of(&a);
@@ -353,7 +353,7 @@ async fn members(name_server: &NameServer, client: &TestClient) -> Vec<(i64, Str
 }
 
 #[apply(simulated_test!)]
-async fn brokers_of_a_group_talk_where_clients_cannot() {
+async fn brokers_of_a_group_reach_each_other_at_broker_ip2() {
     let dir = tempfile::tempdir().unwrap();
     let name_server = harness::name_server(dir.path()).await;
     let behind_a_gateway = |config: BrokerConfig| BrokerConfig {
@@ -383,7 +383,7 @@ async fn brokers_of_a_group_talk_where_clients_cannot() {
 }
 
 #[apply(simulated_test!)]
-async fn a_broker_registers_as_what_it_is_and_a_slave_finds_its_master_wherever_it_comes_back() {
+async fn brokers_register_with_their_role_and_a_slave_follows_its_master_to_a_new_address() {
     let dir = tempfile::tempdir().unwrap();
     let name_server = harness::name_server(dir.path()).await;
     let registered = |mut config: BrokerConfig| {

@@ -61,7 +61,7 @@ async fn pair(names: &NameServer, dir: &Path) -> (Arc<Broker>, Arc<Broker>) {
 }
 
 #[apply(simulated_test!)]
-async fn what_a_power_cut_took_comes_back_from_the_slave() {
+async fn messages_lost_in_a_power_cut_are_recovered_from_the_slave() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
     let directory = dir.path().join("master");
@@ -172,7 +172,7 @@ fn gave_up(master: &Broker) -> bool {
 }
 
 #[apply(simulated_test!)]
-async fn without_any_slave_to_ask_it_stays_unregistered_and_says_so() {
+async fn a_master_without_a_slave_to_recover_from_stays_unregistered_and_reports_it() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
     let directory = dir.path().join("master");
@@ -225,7 +225,7 @@ async fn without_any_slave_to_ask_it_stays_unregistered_and_says_so() {
 }
 
 #[apply(simulated_test!)]
-async fn it_copies_nothing_from_another_group_at_the_address_of_its_slave() {
+async fn a_master_copies_nothing_from_another_group_at_the_address_of_its_slave() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
     let other = BrokerConfig {
@@ -256,7 +256,7 @@ async fn it_copies_nothing_from_another_group_at_the_address_of_its_slave() {
 }
 
 #[apply(simulated_test!)]
-async fn a_new_group_has_nothing_to_ask_for() {
+async fn the_master_of_a_new_group_serves_without_waiting_to_catch_up() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
     let slave = spawn_broker(with(&names, slave(dir.path(), 1))).await;
@@ -277,7 +277,7 @@ async fn a_new_group_has_nothing_to_ask_for() {
 /// The slaves connect before clients can find the master, so no send is answered
 /// SLAVE_NOT_AVAILABLE because of the restart.
 #[apply(simulated_test!)]
-async fn a_master_that_was_restarted_is_not_alone_when_it_serves() {
+async fn a_restarted_master_serves_only_after_its_slave_has_connected() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
     let (master, slave) = pair(&names, dir.path()).await;
@@ -364,7 +364,7 @@ async fn a_master_that_returns_knows_what_was_committed_to_its_slave() {
 /// A master that was only unreachable, or a stock master, does not ask its slaves for offsets, so
 /// the slave sends them.
 #[apply(simulated_test!)]
-async fn a_slave_tells_its_master_what_was_committed_while_it_was_out_of_reach() {
+async fn a_slave_sends_its_master_the_offsets_committed_during_a_partition() {
     let dir = tempfile::tempdir().unwrap();
     let master = spawn_broker(self::master(dir.path(), "ASYNC_MASTER")).await;
     let slave = spawn_broker(BrokerConfig {
@@ -404,7 +404,7 @@ async fn a_slave_tells_its_master_what_was_committed_while_it_was_out_of_reach()
 }
 
 #[apply(simulated_test!)]
-async fn an_offset_that_a_slave_took_for_a_deleted_topic_does_not_reach_the_new_one() {
+async fn an_offset_committed_to_a_slave_for_a_deleted_topic_does_not_reach_the_recreated_one() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
     let (master, slave) = pair(&names, dir.path()).await;

@@ -67,7 +67,7 @@ async fn a_group_that_requires_tls_finds_its_members_and_refuses_plain_clients()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slave_signs_what_it_asks_its_master() {
+async fn a_slave_signs_its_requests_to_its_master() {
     let dir = tempfile::tempdir().unwrap();
     let accounts = "accounts:\n- {accessKey: the-brokers, secretKey: secret-1, admin: true}\n";
     std::fs::write(dir.path().join("plain_acl.yml"), accounts).unwrap();

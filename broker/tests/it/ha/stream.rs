@@ -421,7 +421,7 @@ async fn chunks_are_bounded_and_never_cross_a_file() {
 /// A stock master's log can only be compared by its offset. So the slave checks the first bytes
 /// before it stores them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stock_master_with_another_history_is_refused_with_a_sentence() {
+async fn a_stock_master_with_a_diverged_log_is_rejected_with_an_explanation() {
     let log: Vec<u8> = chunks(&sent_by_master(&recording("5.3.3")))
         .into_iter()
         .flat_map(|(_, data)| data)

@@ -103,7 +103,7 @@ async fn sync_master(dir: &std::path::Path, change: impl FnOnce(&mut BrokerConfi
 }
 
 #[apply(simulated_test!)]
-async fn without_a_slave_a_send_is_stored_and_answered_so_at_once() {
+async fn without_a_slave_a_send_is_stored_and_gets_slave_not_available_at_once() {
     let dir = tempfile::tempdir().unwrap();
     // A send that waited for a slave would get no response.
     let master = sync_master(dir.path(), |c| c.slave_timeout = i32::MAX).await;
@@ -156,7 +156,7 @@ async fn an_acknowledged_send_is_on_a_real_slave() {
 }
 
 #[apply(simulated_test!)]
-async fn a_silent_slave_costs_slave_timeout_and_one_too_far_behind_none() {
+async fn sends_time_out_for_a_silent_slave_and_do_not_wait_for_a_lagging_one() {
     let dir = tempfile::tempdir().unwrap();
     let master = sync_master(dir.path(), |c| {
         c.ha_max_gap_not_in_sync = 10_000;
@@ -185,7 +185,7 @@ async fn a_silent_slave_costs_slave_timeout_and_one_too_far_behind_none() {
 }
 
 #[apply(simulated_test!)]
-async fn two_copies_elsewhere_when_three_are_asked_for() {
+async fn three_in_sync_replicas_require_two_slaves() {
     let dir = tempfile::tempdir().unwrap();
     let master = sync_master(dir.path(), |c| c.in_sync_replicas = 3).await;
     let client = TestClient::of(&master);
@@ -238,7 +238,7 @@ async fn many_clients_wait_for_a_slow_slave_at_once() {
 }
 
 #[apply(simulated_test!)]
-async fn a_stop_answers_everybody_who_waits_for_a_slave() {
+async fn shutdown_responds_to_all_sends_that_wait_for_a_slave() {
     let dir = tempfile::tempdir().unwrap();
     let master = sync_master(dir.path(), |c| {
         c.slave_timeout = 60_000;
@@ -265,7 +265,7 @@ async fn a_stop_answers_everybody_who_waits_for_a_slave() {
 }
 
 #[apply(simulated_test!)]
-async fn ha_status_tells_each_slave_and_a_slave_its_master() {
+async fn ha_status_lists_the_slaves_of_a_master_and_the_master_of_a_slave() {
     let dir = tempfile::tempdir().unwrap();
     let master = sync_master(dir.path(), |_| {}).await;
     let slave = start_broker(slave(dir.path(), 1)).await;

@@ -12,7 +12,7 @@ use super::support::*;
 use crate::support::*;
 
 #[apply(simulated_test!)]
-async fn a_slave_in_its_masters_place_delivers_the_rest() {
+async fn a_promoted_slave_delivers_the_remaining_timer_messages() {
     let dir = tempfile::tempdir().unwrap();
     let clock = Arc::new(AdjustableClock::default());
     let start = async |config: BrokerConfig| {

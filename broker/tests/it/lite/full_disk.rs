@@ -21,7 +21,7 @@ async fn start_on(disk: &Arc<FillingDisk>, clock: &Arc<AdjustableClock>) -> Test
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_letter_without_room_holds_up_no_other_lite_topic() {
+async fn a_dead_letter_that_does_not_fit_on_the_disk_blocks_no_other_lite_topic() {
     let disk = Arc::default();
     let clock = Arc::default();
     let rig = start_on(&disk, &clock).await;

@@ -163,7 +163,7 @@ async fn a_consumer_continues_in_an_old_backup_where_it_was_at_that_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_only_copy_beside_its_original_takes_no_queue_from_it() {
+async fn a_read_only_restore_next_to_its_original_takes_no_queue_from_it() {
     let directory = tempfile::tempdir().unwrap();
     let backups = Backups::new();
     let names = name_server(directory.path()).await;

@@ -295,12 +295,12 @@ async fn check_grpc(kind: AccessControl) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_call_of_an_account_reaches_another_tenant() {
+async fn grpc_calls_of_an_account_cannot_reach_another_tenant() {
     check_grpc(AccessControl::Accounts).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_call_of_a_user_reaches_another_tenant() {
+async fn grpc_calls_of_a_user_cannot_reach_another_tenant() {
     check_grpc(AccessControl::Users).await;
 }
 

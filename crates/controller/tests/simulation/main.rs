@@ -137,7 +137,7 @@ fn a_killed_master_is_replaced_at_once_and_a_silent_one_after_the_timeout() {
 }
 
 #[test]
-fn a_master_that_loses_only_its_slave_stays_and_shrinks_the_set() {
+fn a_master_that_loses_only_its_slave_stays_and_shrinks_the_in_sync_set() {
     for (mode, goes_on) in [(PREFERRED, true), (ASYNC, true), (REQUIRED, false)] {
         let (mut world, master, _) = settled(mode);
         let epoch = world.state().epoch;
@@ -150,7 +150,7 @@ fn a_master_that_loses_only_its_slave_stays_and_shrinks_the_set() {
 }
 
 #[test]
-fn a_slave_that_has_left_the_set_is_promoted_only_with_the_loss_accepted() {
+fn an_out_of_sync_slave_is_promoted_only_if_data_loss_is_accepted() {
     let (mut world, master, slave) = settled(PREFERRED);
     world.cut.insert((0, 1));
     world.run(5 * SECOND);
@@ -177,7 +177,7 @@ fn a_slave_that_has_left_the_set_is_promoted_only_with_the_loss_accepted() {
 }
 
 #[test]
-fn a_new_leader_of_the_controller_first_listens_for_the_master() {
+fn a_new_controller_leader_waits_for_the_masters_heartbeat_before_an_election() {
     let (mut world, master, slave) = settled(ASYNC);
     world.stop_controller();
     world.cut_power(master);
@@ -190,7 +190,7 @@ fn a_new_leader_of_the_controller_first_listens_for_the_master() {
 }
 
 #[test]
-fn without_the_controller_a_healthy_pair_goes_on_and_a_lone_master_does_not() {
+fn without_the_controller_a_healthy_pair_keeps_serving_but_a_lone_master_stops() {
     for mode in [PREFERRED, REQUIRED, ASYNC] {
         let (mut world, _, slave) = settled(mode);
         world.stop_controller();
@@ -238,7 +238,7 @@ fn a_frozen_master_that_wakes_up_disturbs_nobody() {
 }
 
 #[test]
-fn after_a_power_cut_of_all_the_election_waits_for_all() {
+fn after_a_blackout_the_election_waits_for_all_members() {
     let (mut world, master, slave) = settled(REQUIRED);
     world.cut_power(master);
     world.cut_power(slave);
@@ -284,7 +284,7 @@ fn a_restored_group_has_a_new_log_and_refuses_an_old_member() {
 }
 
 #[test]
-fn a_person_chooses_between_logs_of_different_origin() {
+fn an_administrator_must_choose_between_logs_of_different_origin() {
     let (mut world, master, slave) = settled(PREFERRED);
     world.kill(slave);
     world.run(SECOND);
@@ -299,7 +299,7 @@ fn a_person_chooses_between_logs_of_different_origin() {
 }
 
 #[test]
-fn a_slave_extends_no_lease_while_the_controller_may_act_on_its_report_of_a_loss() {
+fn a_slave_extends_no_lease_while_its_report_of_a_lost_master_is_pending() {
     let (mut world, _, slave) = settled(ASYNC);
     let epoch = world.state().epoch;
     let now = world.now + 3 * SECOND;

@@ -6,15 +6,13 @@ use std::time::Duration;
 
 use controller::election::{Controller, ControllerAdminError, MasterPromotionOutcome};
 use controller::epochs::MasterEpochHistory;
-use controller::in_sync::SlaveReplicationConnectionId;
-use controller::member::{
-    AssignedReplicaRole, ReplicaFailoverStateMachine, ReplicaLocalPersistentState,
-};
-use controller::table::{BrokerGroupStateCompareAndSet, BrokerGroupStateTable};
+use controller::in_sync::SlaveConnectionId;
+use controller::member::{AssignedReplicaRole, PersistentReplicaState, ReplicaStateMachine};
+use controller::table::{BrokerGroupStateTable, GroupStateChange};
 use fastrand::Rng;
 use protocol::controller::{
-    ControllerBrokerGroupState, ElectionReason, ReplicaActivityInEpoch, ReplicaAddresses,
-    ReplicaHeartbeat, ReplicaHeartbeatResponse, ReplicaId,
+    BrokerGroupState, ElectionReason, ReplicaActivityInEpoch, ReplicaAddresses, ReplicaHeartbeat,
+    ReplicaHeartbeatResponse, ReplicaId,
 };
 
 pub(crate) const STEP: Duration = Duration::from_millis(100);
@@ -37,7 +35,7 @@ pub(crate) struct Volume {
     pub(crate) log: Vec<u64>,
     synced: usize,
     epochs: MasterEpochHistory,
-    stored: ReplicaLocalPersistentState,
+    stored: PersistentReplicaState,
 }
 
 impl Volume {
@@ -45,7 +43,7 @@ impl Volume {
         self.log.len() as u64
     }
 
-    fn save(&mut self, member: &ReplicaFailoverStateMachine) {
+    fn save(&mut self, member: &ReplicaStateMachine) {
         (self.epochs, self.stored) = (member.epochs().clone(), member.stored());
     }
 
@@ -66,7 +64,7 @@ struct Heartbeat {
 }
 
 pub(crate) struct Process {
-    pub(crate) member: ReplicaFailoverStateMachine,
+    pub(crate) member: ReplicaStateMachine,
     session: u64,
     connection: u64,
     heartbeat: Option<Heartbeat>,
@@ -88,7 +86,7 @@ struct Stream {
     slave: usize,
     slave_session: u64,
     epoch: u64,
-    connection: SlaveReplicationConnectionId,
+    connection: SlaveConnectionId,
     next: usize,
     heard_at: Duration,
     down: VecDeque<(Vec<u64>, u64, Duration)>,
@@ -109,10 +107,10 @@ pub(crate) struct World {
     pub(crate) acknowledged: usize,
     table: BrokerGroupStateTable,
     /// The last committed state. It is kept here even if the controller loses its table.
-    latest: Option<ControllerBrokerGroupState>,
+    latest: Option<BrokerGroupState>,
     controller: Option<Controller>,
     /// A change whose outcome is unknown.
-    uncommitted: Option<BrokerGroupStateCompareAndSet>,
+    uncommitted: Option<GroupStateChange>,
     streams: Vec<Stream>,
     /// Messages that a consumer could read, or that a synchronous master has acknowledged.
     promised: BTreeMap<u64, u64>,
@@ -161,7 +159,7 @@ impl World {
         world
     }
 
-    pub(crate) fn state(&self) -> &ControllerBrokerGroupState {
+    pub(crate) fn state(&self) -> &BrokerGroupState {
         self.latest.as_ref().unwrap()
     }
 
@@ -224,11 +222,7 @@ impl World {
         };
 
         self.processes[at] = Some(Process {
-            member: ReplicaFailoverStateMachine::new(
-                identity,
-                volume.stored,
-                volume.epochs.clone(),
-            ),
+            member: ReplicaStateMachine::new(identity, volume.stored, volume.epochs.clone()),
             session,
             connection: session,
             heartbeat: None,
@@ -322,7 +316,7 @@ impl World {
         Ok(())
     }
 
-    fn commit(&mut self, change: BrokerGroupStateCompareAndSet) {
+    fn commit(&mut self, change: GroupStateChange) {
         let before = self.table.get(GROUP).map(|state| state.epoch);
         assert!(self.table.apply(change));
         self.latest = self.table.get(GROUP).cloned();

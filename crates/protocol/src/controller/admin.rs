@@ -29,9 +29,9 @@ pub struct ElectMasterResponseHeader {
     pub master_broker_id: ReplicaId,
     /// The master's address for clients.
     pub master_address: String,
-    /// [`super::ControllerBrokerGroupState::epoch`].
+    /// [`super::BrokerGroupState::epoch`].
     pub master_epoch: u64,
-    /// [`super::ControllerBrokerGroupState::version`], as far as it fits into an `int`.
+    /// [`super::BrokerGroupState::version`], as far as it fits into an `int`.
     pub sync_state_set_epoch: i32,
     /// Our own field: what a forced election may have lost, in words.
     pub estimated_loss: Option<String>,
@@ -102,7 +102,7 @@ pub struct ReplicasInfo {
     pub master_broker_id: Option<ReplicaId>,
     /// The master's address for clients.
     pub master_address: Option<String>,
-    /// [`super::ControllerBrokerGroupState::epoch`].
+    /// [`super::BrokerGroupState::epoch`].
     pub master_epoch: u64,
     /// The version of the group's state, as in [`ElectMasterResponseHeader`].
     pub sync_state_set_epoch: i32,

@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_with_other_values_is_compared_and_any_other_is_read() {
+    fn a_header_hits_the_cache_only_if_just_its_values_differ() {
         let first = send("1000001", "3", r"KEY\u0001abc\u0002");
         for (second, repeated) in [
             (first.clone(), true),
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_once_leaves_nothing_behind() {
+    fn a_single_request_is_not_cached() {
         let mut memory = RemotingHeaderCache::default();
         let mut strict = Vec::new();
         for digits in 1..9 {

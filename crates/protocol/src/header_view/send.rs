@@ -8,7 +8,7 @@ use bytes::{BufMut, BytesMut};
 use super::send_cache::SendHeaderCacheHit;
 use crate::ext::{CustomHeaderError, parse_bool};
 use crate::frame::{
-    FLAG_RESPONSE, FixedHeaderFields, RemotingFrameHeaderWriter, SerializeType, end_frame, put_int,
+    FLAG_RESPONSE, FixedHeaderFields, FrameHeaderWriter, SerializeType, end_frame, put_int,
     put_json_str,
 };
 use crate::text::{EscapedHeaderText, int_field};
@@ -177,7 +177,7 @@ pub struct SendResponse<'a> {
 /// Appends a response to a send. Region and trace switch are always included, because Java clients
 /// fail without them.
 pub fn encode_send_response(out: &mut BytesMut, response: &SendResponse<'_>) {
-    let mut frame = RemotingFrameHeaderWriter::begin(
+    let mut frame = FrameHeaderWriter::begin(
         out,
         response.serialize_type,
         &FixedHeaderFields {

@@ -46,7 +46,7 @@ fn integer_keys_are_written_quoted_and_compact() {
 }
 
 #[test]
-fn the_style_follows_the_language() {
+fn the_json_key_style_depends_on_the_client_language() {
     assert_eq!(
         MessageQueueJsonKeyStyle::for_language(LanguageCode::Java),
         MessageQueueJsonKeyStyle::Raw
@@ -70,7 +70,7 @@ fn references_are_resolved() {
 }
 
 #[test]
-fn references_do_not_multiply_a_document() {
+fn reference_expansion_is_bounded() {
     let mut text = format!("{{\"a\":\"{}\"", "x".repeat(1 << 20));
     for index in 0..200 {
         text += &format!(",\"k{index}\":{{\"$ref\":\"$.a\"}}");
@@ -267,7 +267,7 @@ fn booleans_are_read_from_text_and_numbers() {
 }
 
 #[test]
-fn text_is_read_from_anything() {
+fn strings_are_read_from_any_json_value() {
     for (text, wanted) in [
         ("5", "5"),
         ("true", "true"),
@@ -501,13 +501,13 @@ fn any_json() -> impl Strategy<Value = Value> {
 
 proptest! {
     #[test]
-    fn strict_json_is_read_as_it_is(value in any_json(), pretty in any::<bool>()) {
+    fn strict_json_is_parsed_unchanged(value in any_json(), pretty in any::<bool>()) {
         let text = if pretty { serde_json::to_vec_pretty(&value) } else { serde_json::to_vec(&value) }.unwrap();
         prop_assert_eq!(parse(&text).unwrap(), value);
     }
 
     #[test]
-    fn what_a_strict_reader_takes_is_taken_the_same(heartbeat in any_heartbeat(), value in any_json()) {
+    fn valid_json_is_parsed_the_same_as_by_serde_json(heartbeat in any_heartbeat(), value in any_json()) {
         let strict: HeartbeatData = serde_json::from_value(heartbeat.clone()).unwrap();
         prop_assert_eq!(from_slice::<HeartbeatData>(heartbeat.to_string().as_bytes()).unwrap(), strict);
         prop_assert_eq!(from_slice::<Value>(value.to_string().as_bytes()).unwrap(), value);

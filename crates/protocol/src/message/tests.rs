@@ -56,7 +56,7 @@ proptest! {
     }
 
     #[test]
-    fn a_cut_record_is_an_error_and_never_a_panic(cut in 0usize..200, change in any::<(usize, u8)>()) {
+    fn a_truncated_record_is_an_error_and_never_a_panic(cut in 0usize..200, change in any::<(usize, u8)>()) {
         let record = MessageRecord {
             queue_id: 1, flag: 0, queue_offset: 2, physical_offset: 3, sys_flag: 0, born_timestamp: 4,
             born_host: host(false, 1), store_timestamp: 5, store_host: host(true, 2), reconsume_times: 0,

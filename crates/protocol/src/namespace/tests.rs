@@ -59,7 +59,7 @@ fn a_namespace_cannot_form_the_names_of_another_or_of_the_system() {
 }
 
 #[test]
-fn topics_get_upstreams_qualified_names_and_lose_them_again() {
+fn topic_names_are_qualified_and_stripped_as_in_upstream() {
     for (topic, qualified) in [
         ("orders", "prod%orders"),
         ("prod%orders", "prod%prod%orders"),
@@ -173,7 +173,7 @@ fn the_body_of_a_request_is_qualified() {
 }
 
 #[test]
-fn records_lose_the_namespace_in_their_names_only() {
+fn the_namespace_is_stripped_only_from_the_names_in_a_record() {
     let stored = [
         record("%RETRY%prod%g", "RETRY_TOPIC\u{1}prod%t\u{2}K\u{1}prod%t"),
         record("prod%t", "PGROUP\u{1}prod%p\u{2}"),
@@ -207,7 +207,7 @@ fn a_message_of_another_namespace_is_not_found_by_its_id() {
 }
 
 #[test]
-fn queues_as_keys_keep_their_form() {
+fn message_queue_keys_keep_their_json_style() {
     for style in [
         MessageQueueJsonKeyStyle::Raw,
         MessageQueueJsonKeyStyle::Escaped,

@@ -42,7 +42,7 @@ fn a_new_group_elects_a_leader_and_takes_records() {
 /// openraft 0.9 chooses its election timeout once per process, so two members with similar timeouts
 /// never elect a leader.
 #[test]
-fn two_survivors_never_tie_for_ever() {
+fn two_survivors_do_not_split_the_vote_forever() {
     for seed in 0..40 {
         let mut plan = SimConfig::quiet(3, true);
         plan.seed = seed;
@@ -79,7 +79,7 @@ fn an_unflushed_tail_does_not_count_as_flushed() {
 }
 
 #[test]
-fn the_leader_is_not_needed_among_those_whose_disk_has_a_record() {
+fn followers_can_commit_a_record_that_the_leader_has_not_flushed() {
     let (mut world, leader) = group(3, true);
     world.resting = true;
     world.for_ms(200);
@@ -95,7 +95,7 @@ fn the_leader_is_not_needed_among_those_whose_disk_has_a_record() {
 /// openraft 0.10.0-alpha.2: a higher term in a vote counted as a granted vote, so the old leader
 /// continued and data was lost.
 #[test]
-fn a_leader_that_was_cut_off_is_not_followed_and_what_it_took_is_cut() {
+fn a_partitioned_leader_is_not_followed_and_its_uncommitted_entries_are_truncated() {
     let (mut world, old) = group(3, true);
     world.resting = true;
     world.for_ms(200);
@@ -179,7 +179,7 @@ fn a_stopped_leaders_late_writes_are_refused() {
 }
 
 #[test]
-fn an_empty_volume_rejoins_and_its_word_counts_only_once_it_has_caught_up() {
+fn a_member_with_an_empty_volume_rejoins_and_votes_only_after_catching_up() {
     let (mut world, leader) = group(3, true);
     world.fill_segments(leader, 6);
     for id in 1..=3 {
@@ -270,7 +270,7 @@ fn a_machine_that_went_down_under_async_flush_does_not_vote_until_it_has_caught_
 }
 
 #[test]
-fn a_group_that_lost_power_as_a_whole_under_async_flush_is_led_by_who_has_most() {
+fn after_a_blackout_under_async_flush_the_member_with_the_longest_log_leads() {
     let (mut world, _) = group(3, false);
     world.resting = true;
     world.for_ms(300);
@@ -301,7 +301,7 @@ fn a_group_that_lost_power_as_a_whole_under_async_flush_is_led_by_who_has_most()
 }
 
 #[test]
-fn a_follower_behind_the_logs_beginning_begins_there() {
+fn a_follower_behind_the_compaction_point_resets_its_log_to_that_point() {
     let (mut world, leader) = group(3, true);
     let late = others(&world, leader)[0];
     world.kill(late);
@@ -315,7 +315,7 @@ fn a_follower_behind_the_logs_beginning_begins_there() {
 }
 
 #[test]
-fn a_follower_that_begins_anew_reports_the_cut_of_entries_that_it_cannot_read() {
+fn a_follower_that_resets_its_log_reports_the_truncation_of_unreadable_entries() {
     let (mut world, leader) = group(3, true);
     let late = others(&world, leader)[0];
     world.kill(late);
@@ -490,7 +490,7 @@ fn a_group_grows_to_five_and_shrinks_to_three_one_step_at_a_time() {
 }
 
 #[test]
-fn a_removal_that_would_leave_no_quorum_is_refused_with_its_numbers() {
+fn a_removal_that_would_leave_no_quorum_is_refused_with_the_member_counts() {
     let (mut world, leader) = group(3, true);
     let [dead, alive] = others(&world, leader)[..] else {
         panic!()
@@ -545,7 +545,7 @@ fn a_successor_that_is_late_leaves_no_record_in_doubt() {
 }
 
 #[test]
-fn a_hand_over_to_who_does_not_answer_is_given_up() {
+fn a_handover_to_an_unresponsive_member_is_aborted() {
     let (mut world, leader) = group(3, true);
     let to = others(&world, leader)[0];
     // The leader accepts the request as soon as it knows that the member is ready.
@@ -577,7 +577,7 @@ fn the_preferred_member_takes_the_leadership_back_when_it_has_caught_up() {
 /// With the library's priorities, the preferred member refused to vote for a shorter but newer log,
 /// and nobody was elected.
 #[test]
-fn a_preferred_member_does_not_stand_in_the_way_of_a_newer_log() {
+fn a_preferred_member_does_not_block_the_election_of_a_newer_log() {
     let mut plan = SimConfig::quiet(3, true);
     plan.preferred = Some(1);
     let mut world = Simulation::new(plan, false);
@@ -607,7 +607,7 @@ fn a_preferred_member_does_not_stand_in_the_way_of_a_newer_log() {
 }
 
 #[test]
-fn who_loses_the_leaders_connection_asks_for_an_election_at_once() {
+fn a_follower_campaigns_immediately_when_the_leaders_connection_closes() {
     const GROUPS: u64 = 20;
     let took = |seed| {
         let mut plan = SimConfig::quiet(3, true);
@@ -631,7 +631,7 @@ fn who_loses_the_leaders_connection_asks_for_an_election_at_once() {
 /// A member with an empty volume does not know where the log begins, and refuses entries before it
 /// has learned that.
 #[test]
-fn where_to_begin_is_told_again_when_it_was_lost() {
+fn a_lost_snapshot_message_is_resent() {
     let (mut world, leader) = group(3, true);
     world.fill_segments(leader, 6);
     world.compact(leader);
@@ -647,7 +647,7 @@ fn where_to_begin_is_told_again_when_it_was_lost() {
 /// regression, members that knew the previous session ignored its messages, although it was the
 /// leader.
 #[test]
-fn a_member_whose_volume_was_lost_and_whose_clock_went_back_is_listened_to() {
+fn a_member_whose_volume_was_lost_and_whose_clock_went_back_is_not_ignored() {
     let mut plan = SimConfig::quiet(3, true);
     plan.preferred = Some(1);
     let mut world = Simulation::new(plan, false);

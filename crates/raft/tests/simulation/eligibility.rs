@@ -41,7 +41,7 @@ fn never_leads(world: &mut Simulation, who: u64, ms: u64) {
 }
 
 #[test]
-fn a_leader_without_room_hands_over_and_gets_the_leadership_back_with_the_room() {
+fn a_leader_with_a_full_disk_hands_over_and_leads_again_once_it_has_space() {
     let mut world = led_by(2);
     world.fill_disk(2, true);
     let began = world.now;
@@ -60,7 +60,7 @@ fn a_leader_without_room_hands_over_and_gets_the_leadership_back_with_the_room()
 }
 
 #[test]
-fn a_member_without_room_is_asked_in_vain_and_leaves_the_election_to_the_others() {
+fn a_member_with_a_full_disk_declines_to_lead_and_leaves_the_election_to_others() {
     for seed in 0..10 {
         let mut plan = SimConfig::quiet(3, true);
         plan.seed = seed;
@@ -95,7 +95,7 @@ fn a_member_without_room_is_asked_in_vain_and_leaves_the_election_to_the_others(
 
 /// A leader may ask a member to take over before it learns that the member has become ineligible.
 #[test]
-fn a_hand_over_to_who_must_not_lead_is_not_taken() {
+fn an_ineligible_member_ignores_a_handover() {
     let (mut world, leader) = group(3, true);
     world.resting = true;
     world.for_ms(300);
@@ -112,7 +112,7 @@ fn a_hand_over_to_who_must_not_lead_is_not_taken() {
 }
 
 #[test]
-fn where_all_are_too_full_for_senders_one_leads_all_the_same() {
+fn a_leader_is_elected_even_if_all_disks_are_too_full_for_producers() {
     let (mut world, leader) = group(3, true);
     for id in 1..=3 {
         world.crowd_disk(id, true);
@@ -126,7 +126,7 @@ fn where_all_are_too_full_for_senders_one_leads_all_the_same() {
 }
 
 #[test]
-fn where_nothing_can_be_written_nobody_is_elected_until_a_majority_has_room() {
+fn with_all_disks_full_nobody_is_elected_until_a_majority_has_space() {
     let (mut world, leader) = group(3, true);
     for id in 1..=3 {
         world.fill_disk(id, true);
@@ -146,7 +146,7 @@ fn where_nothing_can_be_written_nobody_is_elected_until_a_majority_has_room() {
 }
 
 #[test]
-fn a_leader_whose_disk_does_not_answer_hands_over_and_does_not_get_the_leadership_back() {
+fn a_leader_with_a_hung_disk_hands_over_and_does_not_lead_again() {
     let mut world = led_by(2);
     let began = world.now;
     world.stall_disk(2, 20_000);
@@ -166,7 +166,7 @@ fn a_leader_whose_disk_does_not_answer_hands_over_and_does_not_get_the_leadershi
 }
 
 #[test]
-fn a_disk_that_is_slow_costs_nobody_the_leadership() {
+fn a_slow_disk_does_not_cause_a_leader_change() {
     let (mut world, leader) = group(3, true);
     let term = world.member(leader).role().term;
     for _ in 0..5 {
@@ -179,7 +179,7 @@ fn a_disk_that_is_slow_costs_nobody_the_leadership() {
 }
 
 #[test]
-fn a_follower_whose_disk_does_not_answer_holds_nobody_up() {
+fn a_follower_with_a_hung_disk_does_not_block_the_group() {
     let (mut world, leader) = group(3, true);
     let follower = others(&world, leader)[0];
     world.stall_disk(follower, 10_000);
@@ -215,7 +215,7 @@ fn a_preferred_leader_that_retires_is_not_offered_the_leadership_again() {
 }
 
 #[test]
-fn who_retires_hands_over_as_soon_as_somebody_can_take_over() {
+fn a_retiring_leader_hands_over_as_soon_as_a_member_can_take_over() {
     let (mut world, leader) = group(3, true);
     let [one, other] = others(&world, leader)[..] else {
         panic!()
@@ -232,7 +232,7 @@ fn who_retires_hands_over_as_soon_as_somebody_can_take_over() {
 }
 
 #[test]
-fn a_leader_that_retires_goes_when_nobody_takes_what_it_hands_over() {
+fn a_retiring_leader_steps_down_if_its_handover_fails() {
     let (mut world, leader) = group(3, true);
     world.swallowed = Box::new(|m| m.kind == RaftPeerMessageType::TimeoutNow);
     world.on(leader, |m| m.retire());
@@ -255,7 +255,7 @@ fn the_only_voter_leads_until_the_end() {
 /// After a follower has lost the end of its log, its earlier acknowledgements must not count
 /// towards a commit.
 #[test]
-fn what_a_follower_acknowledged_before_it_lost_its_tail_does_not_count() {
+fn acknowledgements_of_a_followers_lost_tail_do_not_count_towards_a_commit() {
     let (mut world, leader) = group(3, false);
     let [loses, third] = others(&world, leader)[..] else {
         panic!()

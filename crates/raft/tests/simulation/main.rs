@@ -31,7 +31,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
 const ELECTION_TICKS: usize = broker_raft::member::ticks_in(ELECTION_TIMEOUT) as usize;
 
 #[test]
-fn whatever_happens_no_acknowledged_record_is_lost_and_the_group_comes_back() {
+fn random_faults_lose_no_acknowledged_record_and_the_group_recovers() {
     let seeds = seeds::selected_seeds(0..SEEDS);
     let next = AtomicU64::new(seeds.start);
     let failed = Mutex::new(Vec::new());

@@ -7,7 +7,7 @@ use broker_raft::entry::{
     HardState, HardStateStore, Membership, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog,
     RaftLogCompactionPoint,
 };
-use broker_raft::gate::RaftProposalIndexAssigner;
+use broker_raft::gate::RaftProposalGate;
 use broker_raft::member::{RaftMember, RaftRole, RaftSettings};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -119,11 +119,11 @@ impl HardStateStore for NullStateStore {
 
 #[test]
 #[ignore = "a measurement: cargo test --release -p broker-raft --test simulation -- --ignored --nocapture core"]
-fn what_the_core_costs_an_entry() {
+fn measure_cpu_time_per_entry() {
     for batch in [1, 4, 16, 64, 256] {
         let conf = Membership::of_voters((1..=3).map(|id| (id, format!("n{id}:1"))));
-        let gates: Vec<Arc<RaftProposalIndexAssigner>> = (0..3)
-            .map(|_| Arc::new(RaftProposalIndexAssigner::new(u64::MAX / 2)))
+        let gates: Vec<Arc<RaftProposalGate>> = (0..3)
+            .map(|_| Arc::new(RaftProposalGate::new(u64::MAX / 2)))
             .collect();
         let mut members: Vec<RaftMember<InMemoryLog, NullStateStore>> = (1..=3)
             .map(|id| {

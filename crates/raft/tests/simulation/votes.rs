@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use broker_raft::entry::{Membership, RaftMemberDataLossState};
-use broker_raft::gate::RaftProposalIndexAssigner;
+use broker_raft::gate::RaftProposalGate;
 use broker_raft::member::{RaftMember, RaftRole, RaftSettings};
 use broker_raft::message::{RaftPeerMessage, RaftPeerMessageType};
 
@@ -30,7 +30,7 @@ fn member(id: u64, of: u64, life: u64) -> InMemoryMember {
         now_ms: life,
         election_timeout_seed: 11,
     };
-    let gate = Arc::new(RaftProposalIndexAssigner::new(u64::MAX / 2));
+    let gate = Arc::new(RaftProposalGate::new(u64::MAX / 2));
     RaftMember::new(settings, None, InMemoryLog::default(), NullStateStore, gate).unwrap()
 }
 
@@ -175,7 +175,7 @@ fn a_vote_that_was_lost_with_its_volume_is_not_given_twice() {
 
 /// A delayed vote request may predate a vote that the member has forgotten.
 #[test]
-fn an_empty_member_gives_no_vote_to_who_asked_its_earlier_life() {
+fn an_empty_member_ignores_vote_requests_sent_before_it_lost_its_volume() {
     let mut group = InMemoryRaftGroup::new(3);
     let leader = group.settle();
     let asked = leader % 3 + 1;

@@ -11,7 +11,7 @@ use broker_raft::entry::{
     HardState, Membership, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog,
     RaftMemberDataLossState, RaftMembershipChange,
 };
-use broker_raft::gate::RaftProposalIndexAssigner;
+use broker_raft::gate::RaftProposalGate;
 use broker_raft::member::{
     RaftCommitWatermark, RaftMember, RaftPendingActions, RaftRole, RaftRoleState, RaftSettings,
     TICK_MS,
@@ -197,7 +197,7 @@ struct InFlightSend {
 pub(crate) struct SimNode {
     pub(crate) disk: Rc<RefCell<SimDisk>>,
     pub(crate) member: Option<SimMember>,
-    pub(crate) gate: Arc<RaftProposalIndexAssigner>,
+    pub(crate) gate: Arc<RaftProposalGate>,
     pub(crate) life: u64,
     /// The process is paused until then (SIGSTOP).
     paused_until: u64,
@@ -343,7 +343,7 @@ impl Simulation {
         let node = self.nodes.entry(id).or_insert_with(|| SimNode {
             disk: Rc::default(),
             member: None,
-            gate: Arc::new(RaftProposalIndexAssigner::new(MAX_UNCOMMITTED)),
+            gate: Arc::new(RaftProposalGate::new(MAX_UNCOMMITTED)),
             life: 0,
             paused_until: 0,
             stalled_until: 0,
@@ -360,7 +360,7 @@ impl Simulation {
 
         node.disk.borrow_mut().start(sync);
         node.life += 1;
-        node.gate = Arc::new(RaftProposalIndexAssigner::new(MAX_UNCOMMITTED));
+        node.gate = Arc::new(RaftProposalGate::new(MAX_UNCOMMITTED));
         node.checked = 0;
         node.told = RaftCommitWatermark::default();
         node.waiting.clear();

@@ -92,7 +92,7 @@ struct ConnectionFixture {
     peer: DuplexStream,
     service: Arc<EchoService>,
     connection: Arc<Connection>,
-    shared: Arc<StateSharedByConnections>,
+    shared: Arc<SharedConnectionState>,
     task: tokio::task::JoinHandle<()>,
 }
 
@@ -101,7 +101,7 @@ fn rig(config: ServerConfig, pipe: usize) -> ConnectionFixture {
     let (peer, io) = duplex(pipe);
     let service = Arc::new(EchoService::default());
     let address = "127.0.0.1:1".parse().unwrap();
-    let shared = Arc::new(StateSharedByConnections::default());
+    let shared = Arc::new(SharedConnectionState::default());
     let connection = Connection::new(address, address, &config, Arc::clone(&shared), None);
     let task = {
         let service = Arc::clone(&service);
@@ -139,7 +139,7 @@ async fn expect_end(peer: &mut DuplexStream) {
 }
 
 #[tokio::test]
-async fn one_batch_is_answered_once() {
+async fn pipelined_requests_are_answered_as_one_batch() {
     let mut rig = rig(ServerConfig::default(), 1 << 16);
     let mut frames = BytesMut::new();
     for opaque in 0..20 {
@@ -254,7 +254,7 @@ async fn traffic_keeps_a_connection_open() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_frame_that_never_ends_is_given_up_although_bytes_trickle_in() {
+async fn an_unfinished_frame_times_out_although_bytes_trickle_in() {
     let started = Instant::now();
     let mut rig = rig(ServerConfig::default(), 1 << 16);
     rig.peer.write_u32(1 << 20).await.unwrap();
@@ -360,7 +360,7 @@ async fn unauthenticated_peers_take_no_memory_from_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unread_output_is_taken_from_a_peer_that_stalls_but_not_from_a_slow_one() {
+async fn output_memory_is_reclaimed_from_a_stalled_peer_but_not_from_a_slow_one() {
     let (memory, config) = small_budget();
     let [stalled, mut slow] = [(); 2].map(|()| rig(config.clone(), 1 << 16));
     for rig in [&stalled, &slow] {
@@ -385,7 +385,7 @@ async fn unread_output_is_taken_from_a_peer_that_stalls_but_not_from_a_slow_one(
 }
 
 #[tokio::test]
-async fn bodies_that_are_not_copied_keep_their_place() {
+async fn zero_copy_bodies_are_written_in_order() {
     let mut rig = rig(ServerConfig::default(), 1_000);
     for opaque in 0..30 {
         let frame = request(40, opaque, &[opaque as u8; 20_000]).to_frame();
@@ -406,7 +406,7 @@ async fn bodies_that_are_not_copied_keep_their_place() {
 }
 
 #[tokio::test]
-async fn at_the_limit_a_connection_replaces_one_that_has_said_nothing() {
+async fn at_the_connection_limit_a_new_connection_evicts_a_silent_one() {
     let config = ServerConfig {
         max_connections: 2,
         ..ServerConfig::default()
@@ -427,7 +427,7 @@ async fn at_the_limit_a_connection_replaces_one_that_has_said_nothing() {
 }
 
 #[tokio::test]
-async fn a_peer_that_does_not_read_is_not_read_from() {
+async fn a_peer_that_does_not_read_gets_backpressure() {
     let config = ServerConfig {
         outbox_backpressure_bytes: 4 * BIG_RESPONSE,
         ..ServerConfig::default()
@@ -465,7 +465,7 @@ async fn a_peer_that_does_not_read_is_not_read_from() {
 }
 
 #[tokio::test]
-async fn a_peer_that_takes_nothing_is_given_up() {
+async fn a_peer_that_never_reads_is_disconnected() {
     let config = ServerConfig {
         outbox_hard_limit_bytes: 1 << 20,
         ..ServerConfig::default()
@@ -481,7 +481,7 @@ async fn a_peer_that_takes_nothing_is_given_up() {
 }
 
 #[tokio::test]
-async fn what_others_send_is_written_in_order() {
+async fn frames_from_another_thread_are_written_in_order() {
     let mut rig = rig(ServerConfig::default(), 1 << 16);
     let connection = Arc::clone(&rig.connection);
     let sender = std::thread::spawn(move || {
@@ -527,7 +527,7 @@ async fn invoke_fails_when_the_connection_ends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn invoke_gives_up_after_its_time() {
+async fn invoke_fails_after_its_timeout() {
     let rig = rig(ServerConfig::default(), 1 << 16);
     let call = rig
         .connection
@@ -608,7 +608,7 @@ async fn client_and_server_call_each_other_on_one_connection() {
 }
 
 #[tokio::test]
-async fn the_client_connects_again() {
+async fn the_client_reconnects() {
     let first = server(ServerConfig::default(), "127.0.0.1:0").await;
     let client = RemotingClient::default();
     let call = || {
@@ -663,7 +663,7 @@ async fn connections_beyond_the_limit_are_closed() {
 }
 
 #[tokio::test]
-async fn frames_of_other_threads_go_past_a_parked_task_and_stay_whole() {
+async fn frames_from_other_threads_bypass_a_parked_task_without_interleaving() {
     const SENDERS: usize = 4;
     const FRAMES: usize = 400;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -672,7 +672,7 @@ async fn frames_of_other_threads_go_past_a_parked_task_and_stay_whole() {
         .unwrap();
     let (stream, address) = listener.accept().await.unwrap();
     let service = Arc::new(EchoService::default());
-    let shared = Arc::new(StateSharedByConnections::default());
+    let shared = Arc::new(SharedConnectionState::default());
     let config = ServerConfig::default();
     let connection = Connection::new(address, address, &config, Arc::clone(&shared), None);
     let socket = TcpSocketHalves::new(stream.into(), &connection);
@@ -741,7 +741,7 @@ async fn frames_of_other_threads_go_past_a_parked_task_and_stay_whole() {
 }
 
 #[test]
-fn an_answer_that_no_frame_holds_is_an_error_that_says_so() {
+fn an_oversized_response_is_replaced_by_an_error() {
     let response = RemotingCommand::response(0).with_body(vec![0; protocol::MAX_FRAME]);
     let request = RemotingCommand::request(21);
     let frame = response.reply_to(&request).to_frame();
@@ -751,7 +751,7 @@ fn an_answer_that_no_frame_holds_is_an_error_that_says_so() {
 }
 
 #[tokio::test]
-async fn a_request_that_no_frame_holds_is_not_sent() {
+async fn an_oversized_request_is_not_sent() {
     let address = "127.0.0.1:1".parse().unwrap();
     let connection = Connection::detached(address, address);
     let request = RemotingCommand::request(17).with_body(vec![0; protocol::MAX_FRAME]);
@@ -764,7 +764,7 @@ async fn a_request_that_no_frame_holds_is_not_sent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_is_resumed_whatever_budget_its_task_began_with() {
+async fn a_deferred_request_is_resumed_regardless_of_the_tasks_coop_budget() {
     for used in 0..=128 {
         let (mut peer, io) = duplex(1024);
         let frame = request(DEFERRED, 1, b"").to_frame();
@@ -790,7 +790,7 @@ async fn a_request_is_resumed_whatever_budget_its_task_began_with() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deferred_request_keeps_its_place_and_its_wait_is_no_idle_time() {
+async fn a_deferred_request_keeps_its_order_and_does_not_trigger_the_idle_timeout() {
     assert!(DEFERRAL > ServerConfig::default().idle_timeout);
     let mut rig = rig(ServerConfig::default(), 1 << 16);
     let mut frames = BytesMut::new();

@@ -718,7 +718,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_certificate_is_read() {
+    fn the_expiry_of_a_certificate_is_read() {
         let key = rcgen::KeyPair::generate().unwrap();
         let mut params = rcgen::CertificateParams::new(["broker".to_owned()]).unwrap();
         for (year, seconds) in [(2030, 1_893_456_000), (2060, 2_840_140_800)] {

@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_of_upstreams_guide_is_taken() {
+    fn the_file_from_upstreams_guide_is_accepted() {
         let text = "tls.test.mode.enable=false\ntls.server.need.client.auth=require\ntls.server.keyPath=/opt/certFiles/server.key\ntls.server.keyPassword=123456\ntls.server.certPath=/opt/certFiles/server.pem\ntls.server.authClient=false\ntls.server.trustCertPath=/opt/certFiles/ca.pem\n";
         let (settings, warnings) = read(text, &[("tls.server.mode", "enforcing")]).unwrap();
         assert_eq!(settings.mode, TlsMode::Enforcing);
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_that_are_given_are_used_and_clients_that_are_checked_need_one() {
+    fn configured_certificates_are_used_and_verified_clients_need_a_certificate() {
         let (settings, warnings) = read(
             "tls.server.certPath=a.pem\ntls.server.authClient=true\n",
             &[],
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_value_names_its_place_and_an_unknown_key_its_neighbour() {
+    fn invalid_values_name_their_origin_and_unknown_keys_get_a_suggestion() {
         let error = read("\ntls.server.authClient=ture\n", &[]).unwrap_err();
         let error = error.to_string();
         assert!(
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_that_is_asked_for_takes_effect_or_is_an_error() {
+    fn a_configured_check_takes_effect_or_is_an_error() {
         for (in_file, option) in [("true", "false"), ("false", "true")] {
             let file = format!("tls.server.authClient={in_file}");
             let (settings, _) = read(&file, &[("tls.server.authClient", option)]).unwrap();

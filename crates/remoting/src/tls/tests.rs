@@ -112,7 +112,7 @@ async fn echoes(client: &RemotingClient, address: &str, size: usize) -> bool {
 }
 
 #[tokio::test]
-async fn one_port_serves_both_kinds_without_any_setting() {
+async fn one_port_serves_tls_and_plaintext_by_default() {
     let directory = tempfile::tempdir().unwrap();
     let tls = TlsContext::for_server(TlsSettings::read(None, &[]).unwrap().0).unwrap();
     let (address, stop) = serve(&tls).await;
@@ -129,7 +129,7 @@ async fn one_port_serves_both_kinds_without_any_setting() {
 }
 
 #[tokio::test]
-async fn each_mode_refuses_what_it_does_not_serve() {
+async fn each_tls_mode_rejects_the_connections_that_it_does_not_allow() {
     let directory = tempfile::tempdir().unwrap();
     for (mode, plain, encrypted) in [
         ("disabled", true, false),
@@ -151,7 +151,7 @@ async fn each_mode_refuses_what_it_does_not_serve() {
 }
 
 #[tokio::test]
-async fn a_client_without_tls_is_told_that_it_needs_it() {
+async fn a_plaintext_client_gets_an_error_that_tls_is_required() {
     let directory = tempfile::tempdir().unwrap();
     let tls =
         TlsContext::for_server(settings(directory.path(), "tls.server.mode=enforcing\n")).unwrap();
@@ -164,7 +164,7 @@ async fn a_client_without_tls_is_told_that_it_needs_it() {
 }
 
 #[test]
-fn each_refused_address_is_named_once_a_minute_and_only_some_of_many() {
+fn rejected_addresses_are_logged_once_a_minute_up_to_a_limit() {
     let mut named = TlsRejectionLogThrottle::default();
     let start = Instant::now();
     let address = |n: u32| IpAddr::from(n.to_be_bytes());
@@ -280,7 +280,7 @@ async fn a_peer_needs_a_certificate_even_if_clients_need_none() {
 }
 
 #[tokio::test]
-async fn new_certificates_are_used_while_connections_live() {
+async fn certificates_are_reloaded_without_closing_connections() {
     let directory = tempfile::tempdir().unwrap();
     let authority = TestCa::new("own");
     authority.sign(directory.path(), "server", 2100);

@@ -62,7 +62,7 @@ fn the_objects_of_a_multi_master_cluster() {
 }
 
 #[test]
-fn the_files() {
+fn config_files_are_generated_from_the_spec() {
     let objects = built(json!({
         "mode": "multi-master",
         "clusterName": "shop-1",
@@ -99,7 +99,7 @@ fn the_files() {
 }
 
 #[test]
-fn the_files_of_a_master_and_its_slave() {
+fn config_files_of_a_master_and_its_slave() {
     let of = |mode: &str| built(json!({"mode": mode, "broker": {"config": {"traceOn": false}}}));
     let objects = of("2m-2s-async");
     let sync = of("2m-2s-sync");
@@ -157,7 +157,7 @@ fn the_files_of_a_master_and_its_slave() {
 }
 
 #[test]
-fn the_file_of_a_member_that_is_elected_or_not() {
+fn config_file_of_a_member_with_and_without_elections() {
     let objects =
         built(json!({"mode": "dledger", "broker": {"config": {"preferredLeaderId": "n1"}}}));
     assert_eq!(
@@ -182,7 +182,7 @@ fn the_file_of_a_member_that_is_elected_or_not() {
 }
 
 #[test]
-fn the_objects_of_groups_with_copies() {
+fn the_objects_of_replicated_groups() {
     for (mode, expected) in [
         (
             "2m-2s-sync",
@@ -276,7 +276,7 @@ fn modes_that_change_into_each_other_share_their_pod_template() {
 }
 
 #[test]
-fn more_members_restart_nobody() {
+fn adding_members_restarts_no_pod() {
     let three = built(json!({"mode": "dledger"}));
     let five = built(json!({"mode": "dledger", "broker": {"replicasPerGroup": 5}}));
     let hash = |objects: &DesiredKubeObjects| {
@@ -290,7 +290,7 @@ fn more_members_restart_nobody() {
 }
 
 #[test]
-fn what_can_never_change_on_a_stateful_set() {
+fn immutable_stateful_set_fields_are_pinned() {
     for set in built(json!({"mode": "multi-master"})).stateful_sets {
         let spec = set.spec.unwrap();
         assert_eq!(spec.pod_management_policy.as_deref(), Some("Parallel"));
@@ -410,7 +410,7 @@ fn pods_keep_their_selector_labels_and_can_be_adjusted() {
 }
 
 #[test]
-fn members_keep_apart_as_far_as_nodes_allow_or_wait_for_a_node() {
+fn pod_anti_affinity_is_preferred_or_required() {
     let apart = |pod: Value| {
         let objects =
             built(json!({"mode": "dledger", "broker": {"pod": pod}, "nameServer": {"pod": pod}}));
@@ -485,7 +485,7 @@ fn scaling_name_servers_touches_no_broker_and_no_other_name_server() {
 }
 
 #[test]
-fn what_is_written_to_a_property_file() {
+fn property_files_escape_special_characters() {
     let pairs = [
         ("a b".to_owned(), " x y ".to_owned()),
         ("k=:".to_owned(), "a=b:c#d\\e\n".to_owned()),
@@ -498,7 +498,7 @@ fn what_is_written_to_a_property_file() {
 }
 
 #[test]
-fn the_hash_is_the_servers_own() {
+fn the_config_hash_matches_that_of_the_servers() {
     // `config::properties` has a test with the same two lines.
     assert_eq!(config_hash(b""), "cbf29ce484222325");
     assert_eq!(config_hash(b"foobar"), "85944171f73967e8");
@@ -509,7 +509,7 @@ fn the_hash_is_the_servers_own() {
 }
 
 #[test]
-fn what_users_add_to_pods_and_objects() {
+fn user_additions_are_applied_to_pods_and_objects() {
     let objects = built(
         json!({"mode": "multi-master", "labels": {"team": "shop"}, "broker": {"pod": {
         "userId": 7, "sidecars": [{"name": "logs", "image": "x", "volumeMounts": [{"name": "data", "mountPath": "/store"}]}]}}}),
@@ -572,7 +572,7 @@ fn a_sidecar_of_each_broker_makes_the_backups() {
 }
 
 #[test]
-fn every_mount_of_the_containers_for_backups_has_its_volume() {
+fn every_mount_of_the_backup_containers_has_its_volume() {
     for (drill, kind) in [
         (json!({}), "emptyDir"),
         (json!({"volumeSize": "1Gi"}), "ephemeral"),
@@ -606,7 +606,7 @@ fn every_mount_of_the_containers_for_backups_has_its_volume() {
 }
 
 #[test]
-fn brokers_of_a_new_cluster_begin_with_a_backup() {
+fn brokers_of_a_new_cluster_are_bootstrapped_from_a_backup() {
     let restore = json!({"from": "s3://backups/shop", "cluster": "old", "at": "2026-01-31T12:00:00Z", "secretRef": {"name": "s3"}});
     let of = |mode: &str| {
         built(json!({"mode": mode, "bootstrap": {"restore": restore}, "broker": {"groups": 3}}))
@@ -749,7 +749,7 @@ fn egress_is_allowed_to_members_dns_and_what_the_user_adds() {
 }
 
 #[test]
-fn pods_take_what_platforms_add() {
+fn pods_accept_extra_init_containers_volumes_and_labels() {
     let pod = json!({
         "initContainers": [{"name": "wait", "image": "x"}],
         "volumes": [{"name": "vault", "csi": {"driver": "secrets.example.org"}}, {"name": "token", "projected": {"sources": []}}],
@@ -773,7 +773,7 @@ fn pods_take_what_platforms_add() {
 }
 
 #[test]
-fn services_for_clients_outside_take_the_policies_of_the_spec() {
+fn external_services_use_the_policies_of_the_spec() {
     let listener = json!({"name": "external", "type": "NodePort", "firstPort": 30001, "host": "{name}.example.org"});
     let mut more = listener.clone();
     more["annotations"] = json!({"dns": "{host}", "tier": "shared"});
@@ -1002,7 +1002,7 @@ fn all_containers(image: Value) -> Vec<Container> {
 }
 
 #[test]
-fn every_container_has_what_a_quota_asks_for() {
+fn every_container_has_the_requests_and_limits_that_a_resource_quota_requires() {
     let containers = all_containers(Value::Null);
     assert_eq!(containers.len(), 8);
     for container in containers {

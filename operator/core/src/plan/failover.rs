@@ -536,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn the_controller_asks_for_a_user_when_all_brokers_sign() {
+    fn the_controller_requires_authentication_once_all_brokers_sign() {
         let spec = |security: Value| {
             cluster(json!({"mode": "2m-2s-sync", "broker": {"failover": {}}, "security": security}))
         };

@@ -12,7 +12,7 @@ use std::cell::OnceCell;
 
 pub(super) use self::availability::may_take_messages;
 use super::group::ObservedBrokerGroup;
-use super::scaling::{MasterMetadataInventories, has_pinned_keys, masters};
+use super::scaling::{MasterInventories, has_pinned_keys, masters};
 use super::{
     DesiredPod, ObservedCluster, ObservedPod, OutdatedPod, PodRestart, check_healthy, send_check,
 };
@@ -122,7 +122,7 @@ pub(super) struct SafetyGate<'a> {
     observed: &'a ObservedCluster,
     groups: OnceCell<Vec<ObservedBrokerGroup>>,
     sends: OnceCell<Vec<availability::GroupSendState>>,
-    inventories: OnceCell<MasterMetadataInventories>,
+    inventories: OnceCell<MasterInventories>,
 }
 
 impl<'a> SafetyGate<'a> {
@@ -210,7 +210,7 @@ impl<'a> SafetyGate<'a> {
         groups.get(index)
     }
 
-    fn inventories(&self) -> &MasterMetadataInventories {
+    fn inventories(&self) -> &MasterInventories {
         self.inventories
             .get_or_init(|| masters(self.cluster, self.observed))
     }

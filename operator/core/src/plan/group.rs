@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use protocol::controller::{
-    ControllerBrokerGroupState, ReplicaActivityInEpoch, ReplicaFailoverStatus, ReplicaId,
+    BrokerGroupState, ReplicaActivityInEpoch, ReplicaFailoverStatus, ReplicaId,
 };
 
 use super::{
@@ -62,7 +62,7 @@ pub struct ObservedBrokerGroup {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ObservedFailoverGroup {
     /// The newest state that a member or the controller knows; `None` before the first election.
-    pub state: Option<ControllerBrokerGroupState>,
+    pub state: Option<BrokerGroupState>,
     /// The pod of each member.
     pub pods: BTreeMap<ReplicaId, String>,
     /// Whether the master reaches the controller.
@@ -368,7 +368,7 @@ impl ObservedReplica {
         &mut self,
         status: Option<&ReplicaFailoverStatus>,
         master: &ReplicaFailoverStatus,
-        state: &ControllerBrokerGroupState,
+        state: &BrokerGroupState,
     ) {
         let Some(status) = status else {
             self.in_sync = Some(false);

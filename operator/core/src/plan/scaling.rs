@@ -390,7 +390,7 @@ fn was_closed(
 }
 
 /// The pod and the inventory of each master that has reported its topics, by group number.
-pub(super) type MasterMetadataInventories = BTreeMap<i32, (String, Arc<BrokerMetadataInventory>)>;
+pub(super) type MasterInventories = BTreeMap<i32, (String, Arc<BrokerMetadataInventory>)>;
 
 /// The number of a group, with the pod and the inventory of its master.
 type GroupInventory = (i32, String, Arc<BrokerMetadataInventory>);
@@ -399,7 +399,7 @@ type GroupInventory = (i32, String, Arc<BrokerMetadataInventory>);
 pub(super) fn masters(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
-) -> MasterMetadataInventories {
+) -> MasterInventories {
     let master_of = |group: i32| {
         (0..MAX_REPLICAS_PER_GROUP).find_map(|ordinal| {
             let name = names::broker_pod(&cluster.name, group, ordinal);
@@ -418,7 +418,7 @@ pub(super) fn masters(
 /// because a change may not have reached the others.
 pub(super) fn has_pinned_keys(
     cluster: &ValidatedClusterSpec,
-    masters: &MasterMetadataInventories,
+    masters: &MasterInventories,
     topic: &str,
 ) -> bool {
     let mut copies = masters
@@ -432,7 +432,7 @@ struct ScalingPlanner<'a> {
     cluster: &'a mut ValidatedClusterSpec,
     observed: &'a ObservedCluster,
     desired_groups: BTreeSet<i32>,
-    inventories: MasterMetadataInventories,
+    inventories: MasterInventories,
     scaling: ScalingPlan,
 }
 

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ignored_pod_that_does_not_end_holds_no_step_back() {
+    fn an_ignored_pod_stuck_terminating_does_not_block_a_security_step() {
         let plain = cluster(json!({"mode": "2m-2s-async"}));
         let security = |generation: i32| {
             let security = json!({"tls": {}, "authentication": {}, "brokersPasswordRenewal": {"generation": generation}});
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_keep_checking_as_long_as_the_spec_has_tls() {
+    fn servers_keep_verifying_peers_as_long_as_the_spec_has_tls() {
         let enforcing = with(json!({"mode": "Enforcing"}));
         let mut observed = healthy(&enforcing);
         observed.pods[0].tls = None;
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn brokers_keep_their_users_until_none_of_them_asks_for_one() {
+    fn brokers_keep_their_credentials_until_none_enforces_authentication() {
         let strict = cluster(json!({"mode": "2m-2s-async", "security": {"authentication": {}}}));
         let plain = cluster(json!({"mode": "2m-2s-async"}));
         let mut observed = healthy(&strict);
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_does_not_wait_like_an_update_of_the_operator() {
+    fn a_security_step_is_not_queued_like_an_operator_update() {
         let enforcing = with(json!({"mode": "Enforcing"}));
         let mut observed = healthy(&cluster(json!({"mode": "2m-2s-async"})));
         roll(&enforcing, &mut observed);

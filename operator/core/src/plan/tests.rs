@@ -29,7 +29,7 @@ fn restart(plan: &ReconcilePlan) -> Option<&str> {
 }
 
 #[test]
-fn nothing_is_restarted_when_all_is_well_or_nothing_is_there() {
+fn nothing_is_restarted_in_a_healthy_or_empty_cluster() {
     let cluster = multi_master();
     let all_well = plan(&cluster, &healthy(&cluster));
     assert_eq!(
@@ -60,7 +60,7 @@ fn nothing_is_restarted_when_all_is_well_or_nothing_is_there() {
 }
 
 #[test]
-fn a_roll_goes_one_by_one_name_servers_first() {
+fn a_rolling_restart_takes_one_pod_at_a_time_and_name_servers_first() {
     let cluster = multi_master();
     let mut observed = healthy(&cluster);
     new_image(&mut observed);
@@ -144,7 +144,7 @@ fn nothing_is_decided_before_kubernetes_has_seen_the_change() {
 }
 
 #[test]
-fn a_broken_pod_goes_first_and_a_bad_image_stops_at_one_pod() {
+fn a_broken_pod_restarts_first_and_a_bad_image_stops_at_one_pod() {
     let cluster = multi_master();
     let mut observed = healthy(&cluster);
     new_image(&mut observed);
@@ -268,7 +268,7 @@ fn brokers_that_lost_their_name_servers_are_not_rolled_one_after_the_other() {
 }
 
 #[test]
-fn a_pod_that_does_not_answer_holds_the_roll() {
+fn an_unresponsive_pod_blocks_the_rolling_restart() {
     let cluster = multi_master();
     let mut observed = healthy(&cluster);
     new_image(&mut observed);
@@ -283,7 +283,7 @@ fn a_pod_that_does_not_answer_holds_the_roll() {
 }
 
 #[test]
-fn paused_plans_but_does_not_restart() {
+fn a_paused_cluster_is_planned_but_not_restarted() {
     let mut cluster = multi_master();
     let mut observed = healthy(&cluster);
     new_image(&mut observed);
@@ -394,7 +394,7 @@ fn order_of(cluster: &ValidatedClusterSpec) -> Vec<String> {
 }
 
 #[test]
-fn who_takes_the_writes_goes_last() {
+fn masters_and_leaders_restart_last() {
     for mode in ["2m-2s-async", "2m-2s-sync"] {
         let cluster =
             cluster(json!({"mode": mode, "broker": {"replicasPerGroup": 3, "groups": 1}}));
@@ -410,7 +410,7 @@ fn who_takes_the_writes_goes_last() {
 }
 
 #[test]
-fn a_roll_waits_for_a_slave_that_is_behind_or_away() {
+fn a_rolling_restart_waits_for_a_lagging_or_absent_slave() {
     let cluster = cluster(json!({"mode": "2m-2s-async"}));
     let mut observed = with_replication(&cluster);
     new_image(&mut observed);
@@ -488,7 +488,7 @@ fn a_slave_whose_master_is_away_is_not_restarted_while_consumers_read_from_it() 
 }
 
 #[test]
-fn what_a_broker_says_of_itself_is_told() {
+fn the_waiting_message_includes_the_brokers_reason_for_not_being_ready() {
     let cluster = cluster(json!({"mode": "2m-2s-sync"}));
     let mut observed = with_replication(&cluster);
     let lost = pod(&mut observed, "demo-broker-0-0");
@@ -501,7 +501,7 @@ fn what_a_broker_says_of_itself_is_told() {
 }
 
 #[test]
-fn a_majority_of_members_that_are_caught_up_stays() {
+fn restarts_preserve_a_majority_of_caught_up_members() {
     let cluster = dledger(3);
     let mut observed = with_replication(&cluster);
     new_image(&mut observed);
@@ -608,7 +608,7 @@ fn a_majority_of_members_that_are_caught_up_stays() {
 }
 
 #[test]
-fn without_a_leader_nothing_that_runs_is_touched_but_what_is_broken() {
+fn without_a_leader_healthy_members_are_not_restarted() {
     let cluster = dledger(3);
     let mut observed = with_replication(&cluster);
     for pod in &mut observed.pods {
@@ -636,7 +636,7 @@ fn a_member_that_is_not_ready_is_restarted_before_a_name_server_that_is() {
 }
 
 #[test]
-fn a_leader_that_is_not_well_goes_last_all_the_same() {
+fn an_unhealthy_leader_still_restarts_last() {
     let cluster = dledger(3);
     let mut observed = with_replication(&cluster);
     new_image(&mut observed);
@@ -673,7 +673,7 @@ fn a_leader_that_is_not_well_goes_last_all_the_same() {
 }
 
 #[test]
-fn while_nobody_tells_who_leads_only_members_that_are_not_ready_are_restarted() {
+fn while_the_leader_is_unknown_only_unready_members_are_restarted() {
     let cluster = dledger(3);
     let mut observed = with_replication(&cluster);
     new_image(&mut observed);
@@ -705,7 +705,7 @@ fn while_nobody_tells_who_leads_only_members_that_are_not_ready_are_restarted() 
 }
 
 #[test]
-fn members_that_are_asked_for_join_one_by_one() {
+fn new_members_join_one_by_one() {
     let three = dledger(3);
     let five = dledger(5);
 
@@ -772,7 +772,7 @@ fn members_that_are_asked_for_join_one_by_one() {
 }
 
 #[test]
-fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
+fn surplus_members_are_removed_from_the_highest_ordinal_even_if_they_lead() {
     let three = dledger(3);
     let five = dledger(5);
     let observed = with_replication(&five);
@@ -853,7 +853,7 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
 }
 
 #[test]
-fn slaves_go_one_by_one_when_nobody_counts_on_them() {
+fn slaves_are_removed_one_by_one_once_the_master_does_not_need_them() {
     let sync = |replicas: i32| {
         cluster(
             json!({"mode": "2m-2s-sync", "broker": {"groups": 1, "replicasPerGroup": replicas}}),
@@ -941,7 +941,7 @@ fn brokers_restarted(
 }
 
 #[test]
-fn a_ready_pod_that_misses_a_question_is_restarted_only_in_its_turn() {
+fn a_ready_pod_that_misses_a_status_query_is_restarted_only_in_its_turn() {
     for spec in [
         json!({"mode": "single-master", "nameServer": {"replicas": 2}}),
         json!({"mode": "multi-master"}),
@@ -977,7 +977,7 @@ fn a_ready_pod_that_misses_a_question_is_restarted_only_in_its_turn() {
 }
 
 #[test]
-fn half_an_answer_of_a_group_holds_its_roll() {
+fn an_incomplete_replication_status_blocks_the_groups_rolling_restart() {
     let cluster = cluster(json!({"mode": "2m-2s-async", "broker": {"groups": 1}}));
     let mut observed = with_replication(&cluster);
     new_image(&mut observed);
@@ -1014,7 +1014,7 @@ fn half_an_answer_of_a_group_holds_its_roll() {
 }
 
 #[test]
-fn a_slave_that_is_behind_goes_first_in_its_group_and_holds_up_no_group_before_it() {
+fn a_lagging_slave_restarts_first_in_its_group_and_blocks_no_earlier_group() {
     let cluster = cluster(json!({"mode": "2m-2s-async", "broker": {"replicasPerGroup": 3}}));
     let mut observed = with_replication(&cluster);
     new_image(&mut observed);

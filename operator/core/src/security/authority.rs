@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_counts_once_and_no_overlap_outlasts_the_ca() {
+    fn a_renewal_request_takes_effect_once_and_no_overlap_outlasts_the_ca() {
         let spec = |generation| RenewalSpec {
             generation,
             overlap: None,

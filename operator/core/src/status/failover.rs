@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
-use protocol::controller::{ControllerBrokerGroupState, ReplicaId};
+use protocol::controller::{BrokerGroupState, ReplicaId};
 
 use super::{MISSING_WAIT_SECONDS, elapsed_seconds};
 use crate::api::{
@@ -17,9 +17,7 @@ use crate::validate::ValidatedClusterSpec;
 /// the cluster is `Degraded`.
 const SETTLE_SECONDS: i64 = 10;
 
-fn state_of(
-    group: &ObservedBrokerGroup,
-) -> Option<(&ObservedFailoverGroup, &ControllerBrokerGroupState)> {
+fn state_of(group: &ObservedBrokerGroup) -> Option<(&ObservedFailoverGroup, &BrokerGroupState)> {
     let failover = group.failover.as_ref()?;
     Some((failover, failover.state.as_ref()?))
 }

@@ -21,7 +21,7 @@ fn condition<'a>(status: &'a RocketClusterStatus, kind: &str) -> &'a Condition {
 }
 
 #[test]
-fn all_is_well() {
+fn a_healthy_cluster_is_reported_as_ready() {
     let cluster = cluster();
     let observed = healthy(&cluster);
     let status = status(&plan(&cluster, &observed), &observed, None, &at(0));
@@ -68,7 +68,7 @@ fn all_is_well() {
 }
 
 #[test]
-fn who_is_missing_is_named_and_times_stay_while_nothing_changes() {
+fn missing_pods_are_named_and_timestamps_stay_while_nothing_changes() {
     let cluster = cluster();
     let mut observed = healthy(&cluster);
     let first = status(&plan(&cluster, &observed), &observed, None, &at(0));
@@ -92,7 +92,7 @@ fn who_is_missing_is_named_and_times_stay_while_nothing_changes() {
 }
 
 #[test]
-fn refusals_and_failing_pods_degrade() {
+fn refusals_and_failing_pods_set_the_degraded_condition() {
     let cluster = cluster();
     let mut observed = healthy(&cluster);
     observed.pods[0].trouble = Some("ImagePullBackOff: no such image".to_owned());
@@ -112,7 +112,7 @@ fn refusals_and_failing_pods_degrade() {
 }
 
 #[test]
-fn a_spec_that_cannot_be_used_keeps_what_was_known() {
+fn an_invalid_spec_keeps_the_previous_status_fields() {
     let cluster = cluster();
     let observed = healthy(&cluster);
     let before = status(&plan(&cluster, &observed), &observed, None, &at(0));
@@ -149,7 +149,7 @@ fn a_spec_that_cannot_be_used_keeps_what_was_known() {
 }
 
 #[test]
-fn the_lag_is_taken_out_of_the_words_of_a_broker() {
+fn the_lag_is_stripped_from_a_brokers_status_message() {
     for (said, told) in [
         (
             "9437184 bytes behind its master",
@@ -165,13 +165,13 @@ fn the_lag_is_taken_out_of_the_words_of_a_broker() {
 }
 
 #[test]
-fn the_rest_of_a_scale_in_has_two_significant_digits() {
+fn the_scale_in_backlog_is_rounded_up_to_two_significant_digits() {
     let rounded = [0, 1, 99, 100, 101, 1_234, 991_000].map(scale_in::round_up);
     assert_eq!(rounded, [0, 1, 99, 100, 110, 1_300, 1_000_000]);
 }
 
 #[test]
-fn a_group_that_elects_tells_its_leader_its_term_and_who_is_in_sync() {
+fn a_group_with_elections_reports_its_leader_term_and_in_sync_members() {
     use crate::plan::{ObservedRaftMember, ObservedRaftPeer, ReplicationStatus};
 
     let cluster = fixtures::cluster(json!({"mode": "dledger"}));
@@ -221,7 +221,7 @@ fn minute(minute: i64) -> Time {
 }
 
 #[test]
-fn every_wait_has_a_reason_and_an_end() {
+fn every_wait_has_a_reason_and_a_deadline() {
     let cluster = fixtures::cluster(json!({"mode": "2m-2s-async"}));
     type FaultInjector = fn(&mut ObservedCluster);
     let spoilt: [(&str, FaultInjector, &str); 7] = [
@@ -312,7 +312,7 @@ fn every_wait_has_a_reason_and_an_end() {
 }
 
 #[test]
-fn a_pod_that_kubernetes_refuses_is_told_with_what_it_said() {
+fn a_pod_that_kubernetes_rejects_is_reported_with_the_error() {
     let cluster = cluster();
     let mut observed = healthy(&cluster);
     observed.pods.retain(|pod| pod.name != "demo-broker-0-0");
@@ -336,7 +336,7 @@ fn a_pod_that_kubernetes_refuses_is_told_with_what_it_said() {
 }
 
 #[test]
-fn a_pod_on_a_lost_node_is_told_with_its_node_before_kubernetes_gives_it_up() {
+fn a_pod_on_a_lost_node_is_reported_with_its_node_before_kubernetes_evicts_it() {
     let cluster = cluster();
     let mut observed = healthy(&cluster);
     let before = status(&plan(&cluster, &observed), &observed, None, &at(0));
@@ -368,7 +368,7 @@ fn a_pod_on_a_lost_node_is_told_with_its_node_before_kubernetes_gives_it_up() {
 }
 
 #[test]
-fn a_roll_of_many_pods_is_no_long_wait() {
+fn a_rolling_restart_of_many_pods_is_not_reported_as_a_long_wait() {
     let cluster = cluster();
     let mut observed = healthy(&cluster);
     let mut before = None;
@@ -438,7 +438,7 @@ fn argo_cd_has_a_check_for_every_kind() {
 }
 
 #[test]
-fn argo_cd_sees_how_a_cluster_is() {
+fn the_argo_cd_health_check_reflects_the_cluster_status() {
     let cluster = cluster();
     let observed = healthy(&cluster);
     let well = status(&plan(&cluster, &observed), &observed, None, &at(0));
@@ -472,7 +472,7 @@ fn argo_cd_sees_how_a_cluster_is() {
 }
 
 #[test]
-fn a_console_is_told_and_does_not_decide_whether_the_cluster_is_available() {
+fn the_console_is_reported_but_does_not_affect_availability() {
     let spec = json!({"mode": "multi-master", "console": {"ingress": {"host": "mq.example.org", "path": "/mq"}}});
     let cluster = fixtures::cluster(spec);
     let mut observed = healthy(&cluster);
@@ -519,7 +519,7 @@ fn a_console_is_told_and_does_not_decide_whether_the_cluster_is_available() {
 }
 
 #[test]
-fn a_cluster_begins_with_a_backup_only_once() {
+fn a_cluster_is_bootstrapped_from_a_backup_only_once() {
     let spec = json!({"mode": "multi-master", "bootstrap": {"restore": {"from": "s3://b"}}});
     let mut cluster = fixtures::cluster(spec);
     let up = healthy(&cluster);

@@ -31,7 +31,7 @@ fn node(name: char) -> FailureDomain {
 }
 
 #[test]
-fn each_mode_without_the_node_a() {
+fn the_effect_of_losing_a_node_is_predicted_for_each_mode() {
     let mode = |mode: &str| json!({"mode": mode});
     let with = |mode: &str, broker: Value| json!({"mode": mode, "broker": broker});
     let sync = |broker: Value| with("2m-2s-sync", broker);
@@ -98,7 +98,7 @@ fn a_broker_that_is_down_already_counts_as_lost() {
 }
 
 #[test]
-fn a_topic_stops_with_its_last_writable_queue() {
+fn a_topic_becomes_unwritable_when_it_loses_its_last_writable_queue() {
     let status = placed("ab", &["a", "b"]);
     let prediction = predict(
         &cluster(json!({"mode": "multi-master"})),

@@ -93,7 +93,7 @@ fn changes(plan: &MetadataReconcilePlan) -> Vec<String> {
 }
 
 #[test]
-fn a_topic_is_created_adopted_and_put_back_and_others_are_left_alone() {
+fn a_topic_is_created_adopted_and_repaired_while_others_are_left_alone() {
     let brokers = [
         broker("broker-0", json!({"orders": row(4), "other": row(1)})),
         broker("broker-1", json!({})),
@@ -131,7 +131,7 @@ fn a_topic_is_created_adopted_and_put_back_and_others_are_left_alone() {
 }
 
 #[test]
-fn queues_are_taken_away_only_when_nobody_can_miss_them() {
+fn queues_are_removed_only_when_no_message_can_be_lost() {
     let orders = [topic("orders", 0, json!({"queues": 2}))];
     let mut broker = broker("broker-0", json!({"orders": row(8)}));
     let now = |broker: &BrokerGroupMetadata| {
@@ -179,7 +179,7 @@ fn queues_are_taken_away_only_when_nobody_can_miss_them() {
 }
 
 #[test]
-fn the_oldest_object_counts() {
+fn the_oldest_object_wins_a_name_conflict() {
     let all = [
         topic("young", 2, json!({"topic": "orders", "queues": 1})),
         topic(
@@ -216,7 +216,7 @@ fn the_oldest_object_counts() {
 }
 
 #[test]
-fn what_lost_its_object_is_deleted_if_it_was_noted() {
+fn a_topic_without_an_object_is_deleted_only_if_recorded_for_deletion() {
     let noted = names(&["gone", "orders"]);
     let kept = [topic("orders", 0, json!({"queues": 4}))];
     let mut brokers = [
@@ -249,7 +249,7 @@ fn what_lost_its_object_is_deleted_if_it_was_noted() {
 }
 
 #[test]
-fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic() {
+fn a_leaving_group_gets_no_new_topics_and_a_later_group_no_ordered_topic() {
     let declared = [
         topic("keyed", 0, json!({"queues": 4, "messageType": "FIFO"})),
         topic("orders", 0, json!({"queues": 4})),
@@ -315,7 +315,7 @@ fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic
 }
 
 #[test]
-fn a_status_says_who_is_missing_and_who_refuses() {
+fn the_status_names_the_groups_that_are_missing_or_reject_the_change() {
     let orders = [topic("orders", 0, json!({"queues": 4}))];
     let away = BrokerGroupMetadata {
         table: Err("broker-1 has no master".to_owned()),
@@ -372,7 +372,7 @@ fn a_status_says_who_is_missing_and_who_refuses() {
 }
 
 #[test]
-fn a_status_keeps_its_times_and_has_the_generation() {
+fn the_status_keeps_its_timestamps_and_has_the_observed_generation() {
     let mut orders = topic("orders", 0, json!({}));
     let brokers = [broker("broker-0", json!({"orders": row(4)}))];
     let at = |declaration: &DesiredMetadata, now: Time| {
@@ -432,7 +432,7 @@ fn consumer_groups_have_the_names_of_the_protocol() {
 
 /// Checks what the API server rejects, and the message that the user sees.
 #[test]
-fn rules_of_the_definitions() {
+fn the_crd_rules_reject_invalid_objects() {
     let refused = |spec: Value, old: Option<Value>| -> String {
         let of = |spec: Value| -> RocketTopic {
             let object = json!({"apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketTopic", "metadata": {"name": "orders.v1"}, "spec": spec});
@@ -508,7 +508,7 @@ fn objects_that_may_be_empty_are_atomic() {
 }
 
 #[test]
-fn credentials_stay_while_the_cluster_is_unavailable_and_count_for_one_uid() {
+fn credentials_stay_while_the_cluster_is_unavailable_and_are_bound_to_one_uid() {
     let mut object = topic("orders", 0, json!({}));
     object.uid = Some("first".to_owned());
     object.status = Some(MetadataResourceStatus {

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_behind_the_listed_ones_are_numbered() {
+    fn groups_after_the_listed_ones_are_numbered() {
         let broker =
             crate::fixtures::cluster(json!({"mode": "multi-master", "broker": {"names": ["a"]}}))
                 .broker;
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_move_in_is_refused() {
+    fn specs_that_conflict_with_a_migration_are_rejected() {
         let migration = json!({"nameServers": ["old:9876"]});
         let wrong_name = json!({"nameServers": ["old:9876"], "takeOver": ["broker-a"]});
         for (mode, broker, message) in [

@@ -51,7 +51,7 @@ fn cel_update(old: Value, new: Value) -> String {
 }
 
 #[test]
-fn what_is_right_passes_both() {
+fn valid_specs_pass_both_cel_and_validate() {
     for spec in [
         json!({"mode": "single-master"}),
         json!({"mode": "single-master", "broker": {"groups": 1, "replicasPerGroup": 1}}),
@@ -81,7 +81,7 @@ fn what_is_right_passes_both() {
 }
 
 #[test]
-fn what_the_api_server_refuses_validate_refuses_too() {
+fn validate_rejects_everything_that_the_api_server_rejects() {
     for (spec, sentence) in [
         (
             json!({"mode": "single-master", "broker": {"groups": 2}}),
@@ -147,7 +147,7 @@ fn what_the_api_server_refuses_validate_refuses_too() {
 }
 
 #[test]
-fn the_proxy_of_the_console_has_addresses_and_signs_everybody_in() {
+fn the_console_proxy_needs_valid_addresses_and_sign_in() {
     let with =
         |console: serde_json::Value| cluster(json!({"mode": "single-master", "console": console}));
     let proxy = json!({"userHeader": "X-User", "addresses": ["10.0.0.0/8", "fd00::1"]});
@@ -200,7 +200,7 @@ fn names_must_leave_room_for_derived_names() {
 }
 
 #[test]
-fn changes_that_pass() {
+fn allowed_spec_changes_are_accepted() {
     for (old, new) in [
         (
             json!({"mode": "single-master"}),
@@ -260,7 +260,7 @@ fn changes_that_pass() {
 }
 
 #[test]
-fn changes_that_are_refused() {
+fn forbidden_spec_changes_are_rejected() {
     for (old, new, sentence) in [
         (
             json!({"mode": "single-master"}),
@@ -371,7 +371,7 @@ fn owned_keys_are_refused_with_their_owner() {
 }
 
 #[test]
-fn values_that_cannot_be_are_refused_before_any_broker_meets_them() {
+fn invalid_config_values_are_rejected_before_they_reach_a_broker() {
     for (spec, sentence) in [
         (
             json!({"mode": "single-master", "broker": {"config": {"fileReservedTime": "soon"}}}),
@@ -404,7 +404,7 @@ fn values_that_cannot_be_are_refused_before_any_broker_meets_them() {
 }
 
 #[test]
-fn everything_wrong_is_told_at_once() {
+fn all_problems_are_reported_at_once() {
     let invalid = validate(
         &cluster(json!({
             "mode": "single-master",
@@ -489,7 +489,7 @@ fn quantities_are_parsed_as_bytes() {
 }
 
 #[test]
-fn what_is_asked_of_pods_and_windows_must_exist() {
+fn fenced_pods_and_maintenance_time_zones_must_exist() {
     let spec = |mode: &str, fenced: &str, zone: &str| {
         cluster(json!({"mode": mode, "broker": {"fenced": [fenced]},
             "updates": {"maintenanceWindows": [{"start": "02:00", "duration": "1h", "timeZone": zone}]}}))
@@ -518,7 +518,7 @@ fn what_is_asked_of_pods_and_windows_must_exist() {
 }
 
 #[test]
-fn the_sidecar_of_backups_has_its_name_for_itself() {
+fn the_name_of_the_backup_sidecar_is_reserved() {
     let spec = |mode: &str, sidecar: &str| {
         cluster(json!({"mode": mode, "broker": {
             "backup": {"to": "s3://backups"}, "pod": {"sidecars": [{"name": sidecar, "image": "x"}]}}}))
@@ -625,7 +625,7 @@ fn failover_needs_slaves_a_majority_of_name_servers_and_its_keys() {
 }
 
 #[test]
-fn what_platforms_add_must_not_collide_with_the_operator() {
+fn pod_additions_must_not_collide_with_those_of_the_operator() {
     let init = |name: &str| json!([{"name": name, "image": "x"}]);
     for (mut spec, says) in [
         (
@@ -679,7 +679,7 @@ fn what_platforms_add_must_not_collide_with_the_operator() {
 }
 
 #[test]
-fn both_hold_durations_to_their_ranges() {
+fn cel_and_validate_both_check_duration_ranges() {
     let window = r#""updates": {"maintenanceWindows": [{"start": "02:00", "duration": X}]}"#;
     let overlap = r#""security": {"caRenewal": {"overlap": X}}"#;
     let drain = r#""bootstrap": {"migration": {"nameServers": ["old:1"], "drainPeriod": X}}"#;
@@ -720,7 +720,7 @@ fn both_hold_durations_to_their_ranges() {
 }
 
 #[test]
-fn both_refuse_fields_that_exclude_each_other() {
+fn cel_and_validate_both_reject_mutually_exclusive_fields() {
     let bootstrap = json!({"restore": {"from": "s3://b"}, "migration": {"nameServers": ["old:1"]}});
     let pod = json!({"zoneSpread": "Required", "topologySpreadConstraints": []});
     for spec in [

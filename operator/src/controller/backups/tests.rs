@@ -43,7 +43,7 @@ impl BackupAgentClient for FakeBackupAgents {
 }
 
 #[tokio::test]
-async fn a_backup_is_complete_when_each_master_has_saved_its_store_and_goes_when_it_expires() {
+async fn a_backup_completes_when_each_master_has_saved_its_store_and_is_deleted_on_expiry() {
     let fake = FakeKube::default();
     let memory = Arc::new(FakeBackupAgents::default());
     let shared = Arc::new(BackupReconcileContext {

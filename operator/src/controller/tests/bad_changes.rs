@@ -35,7 +35,7 @@ async fn a_wrong_tag_reaches_no_server_even_if_that_is_evicted() {
 }
 
 #[tokio::test]
-async fn a_check_that_kubernetes_refuses_is_named_and_can_be_skipped() {
+async fn an_image_check_that_kubernetes_rejects_is_reported_and_can_be_skipped() {
     let (fake, context) = running(single_master("1", json!({}))).await;
     fake.state().forbidden = [IMAGE_CHECKS].into();
     let mut spec = single_master("2", json!({}));
@@ -54,7 +54,7 @@ async fn a_check_that_kubernetes_refuses_is_named_and_can_be_skipped() {
 }
 
 #[tokio::test]
-async fn a_key_that_ends_the_start_is_tried_once_for_each_generation() {
+async fn a_key_that_makes_startup_fail_is_tried_once_per_generation() {
     let (fake, _) = running(single_master("1", json!({}))).await;
     let before = fake.normalized_objects();
     for (tries, hours) in [(1, 48), (2, 24)] {
@@ -84,7 +84,7 @@ async fn a_key_that_ends_the_start_is_tried_once_for_each_generation() {
 }
 
 #[tokio::test]
-async fn a_rollback_ends_well_whenever_the_operator_dies() {
+async fn a_rollback_completes_whenever_the_operator_dies() {
     let (good, _) = running(single_master("1", json!({}))).await;
     for (call, when) in (1..=18).zip([CrashPoint::Before, CrashPoint::After].into_iter().cycle()) {
         let fake = FakeKube::from(good.state().clone());
@@ -123,7 +123,7 @@ async fn the_repair_of_a_pod_that_failed_before_is_not_rolled_back() {
 }
 
 #[tokio::test]
-async fn a_group_that_stops_taking_sends_holds_the_roll_unless_it_took_none_before() {
+async fn a_group_that_starts_failing_sends_blocks_the_rolling_restart() {
     let spec = |config: Value| json!({"mode": "multi-master", "broker": {"config": config}});
     let (fake, context) = running(spec(json!({}))).await;
     fake.user_applies("demo", spec(json!({"refusesSends": 1})));

@@ -87,7 +87,7 @@ async fn stay_until_saved(spec: Value, pods: &[&str], change: impl Fn(&FakeKube)
 }
 
 #[tokio::test]
-async fn no_change_of_the_spec_ends_the_pod_that_keeps_the_only_copy() {
+async fn no_spec_change_terminates_the_pod_with_the_only_copy() {
     let none = json!({});
     let hibernated = json!({"hibernated": true});
     let failover = |on: Value| json!({"nameServer": {"replicas": 3}, "broker": {"failover": on}});
@@ -128,7 +128,7 @@ async fn no_change_of_the_spec_ends_the_pod_that_keeps_the_only_copy() {
 }
 
 #[tokio::test]
-async fn no_request_or_repair_ends_the_pod_that_keeps_the_only_copy() {
+async fn no_request_or_repair_terminates_the_pod_with_the_only_copy() {
     const POD: &str = "demo-broker-0-0";
     let no_budgets = broker(json!({"disruptionBudget": {"policy": "Unmanaged"}}));
     let changes: [&dyn Fn(&FakeKube); 5] = [
@@ -192,7 +192,7 @@ async fn the_slave_of_a_master_whose_claim_is_deleted_keeps_its_volume() {
 }
 
 #[tokio::test]
-async fn replicas_that_are_needed_stay_when_their_stateful_set_is_made_again() {
+async fn needed_replicas_stay_when_their_stateful_set_is_recreated() {
     let replicas = |count: i32| {
         broker(json!({"replicasPerGroup": count, "storage": {"whenScaled": "Delete"}}))
     };
@@ -229,7 +229,7 @@ async fn a_pod_that_keeps_a_claim_holds_no_other_group_back() {
 }
 
 #[tokio::test]
-async fn a_copy_whose_claim_is_deleted_restarts_when_all_others_have_every_message() {
+async fn a_replica_whose_claim_is_deleted_restarts_once_all_others_have_every_message() {
     let three = broker(json!({"replicasPerGroup": 3}));
     for mode in ["2m-2s-async", "dledger"] {
         let (fake, context) = running(spec(mode, &[&three])).await;
@@ -269,7 +269,7 @@ async fn run_with_garbage_collection(fake: &FakeKube, context: &Arc<ReconcileCon
 }
 
 #[tokio::test]
-async fn a_scale_in_goes_on_with_its_unread_messages_when_the_cluster_is_applied_again() {
+async fn a_scale_in_resumes_draining_when_the_cluster_is_recreated() {
     let one = scaled(1, "Delete", "Retain");
     let mut hibernated = one.clone();
     hibernated["hibernated"] = json!(true);

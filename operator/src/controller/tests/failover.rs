@@ -147,7 +147,7 @@ async fn failover_can_be_removed_while_a_new_name_server_cannot_start() {
 }
 
 #[tokio::test]
-async fn a_master_hands_over_before_it_restarts_is_fenced_or_goes() {
+async fn a_master_hands_over_before_it_is_restarted_fenced_or_removed() {
     let mut spec = spec(1, json!({}));
     let (fake, context) = running(spec.clone()).await;
     spec["broker"]["config"] = json!({"flushDiskType": "SYNC_FLUSH"});
@@ -233,7 +233,7 @@ async fn the_status_says_what_a_group_lacks() {
 }
 
 #[tokio::test]
-async fn the_number_of_name_servers_stays_while_they_elect() {
+async fn name_servers_are_not_scaled_while_they_run_the_controller() {
     let mut spec = spec(1, json!({}));
     let (fake, context) = running(spec.clone()).await;
     spec["nameServer"] = json!({"replicas": 5});
@@ -255,7 +255,7 @@ fn selected(fake: &FakeKube, service: &str) -> String {
 }
 
 #[tokio::test]
-async fn the_service_of_a_member_is_lent_while_it_is_away() {
+async fn the_service_of_an_absent_member_is_lent_to_another_member() {
     for mut spec in [spec(1, json!({})), json!({"mode": "dledger"})] {
         spec["listeners"] = json!([{"name": "external", "type": "NodePort", "firstPort": 30000}]);
         let fake = FakeKube::default();

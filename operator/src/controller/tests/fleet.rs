@@ -92,7 +92,7 @@ async fn a_hundred_idle_clusters_cost_less_than_a_request_a_second() {
 }
 
 #[tokio::test]
-async fn what_changes_while_it_is_read_is_read_again() {
+async fn a_snapshot_invalidated_during_its_read_is_not_cached() {
     let (fake, context) = running(multi_master()).await;
     context.snapshots.watch_started();
     let changes = context.snapshots.change_count("shop", "demo");

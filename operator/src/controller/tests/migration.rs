@@ -93,7 +93,7 @@ async fn groups_follow_until_the_user_lets_them_take_over_one_after_the_other() 
 }
 
 #[tokio::test]
-async fn a_new_cluster_does_not_take_over_because_its_file_says_so() {
+async fn a_new_cluster_ignores_a_takeover_in_its_first_spec() {
     let fake = FakeKube::default();
     fake.state().sources = following().await.state().sources.clone();
     fake.user_applies("demo", spec(&NAMES));
@@ -151,7 +151,7 @@ async fn a_takeover_survives_a_crash_after_any_write() {
 }
 
 #[tokio::test]
-async fn nothing_is_taken_over_while_anything_is_missing_and_it_can_be_called_off() {
+async fn a_takeover_waits_while_anything_is_missing_and_can_be_cancelled() {
     let fake = following().await;
     let lag = |bytes| fake.state().lag.insert("demo-broker-0-0".to_owned(), bytes);
     let withhold = |on| {
@@ -260,7 +260,7 @@ async fn a_copy_without_the_oldest_messages_takes_over_only_after_a_rebuild() {
 }
 
 #[tokio::test]
-async fn a_takeover_is_called_off_when_the_copy_loses_its_oldest_messages() {
+async fn a_takeover_is_cancelled_when_the_copy_loses_its_oldest_messages() {
     for keys in ["0 SYNC_MASTER 4", "0 SLAVE 4", "99 SLAVE 4"] {
         let fake = following().await;
         fake.user_applies("demo", spec(&NAMES[..1]));

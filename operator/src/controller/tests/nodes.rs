@@ -44,7 +44,7 @@ async fn two_drains_at_once_leave_a_group_that_takes_sends() {
 }
 
 #[tokio::test]
-async fn a_broker_that_is_not_ready_keeps_no_node_from_its_drain() {
+async fn an_unready_broker_does_not_block_a_node_drain() {
     let (fake, _) = running(json!({"mode": "single-master"})).await;
     fake.edit("pods", "demo-broker-0-0", |pod| {
         pod["status"]["conditions"][0]["status"] = json!("False");
@@ -71,7 +71,7 @@ async fn no_member_is_evicted_while_all_are_unready_during_an_election() {
 }
 
 #[tokio::test]
-async fn a_broker_that_is_given_up_does_not_use_the_budget_of_other_groups() {
+async fn an_ignored_broker_does_not_use_the_disruption_budget_of_other_groups() {
     let (fake, context) = running(json!({"mode": "multi-master", "broker": {"groups": 3}})).await;
     fake.lose_node_of(&["demo-broker-2-0"]);
     reconcile_times(&fake, &context, 2).await;
@@ -143,7 +143,7 @@ async fn one_command_heals_broker_and_name_server_of_a_lost_node() {
 }
 
 #[tokio::test]
-async fn an_accepted_loss_does_not_count_for_a_broker_that_runs() {
+async fn a_rebuild_with_accept_loss_is_refused_for_a_running_broker() {
     let (fake, context) = running(multi_master()).await;
     let before = claims(&fake);
     annotate(&fake, "demo-broker-0-0", REBUILD, "accept-loss");

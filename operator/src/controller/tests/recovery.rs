@@ -190,7 +190,7 @@ async fn secrets_stay_as_long_as_volumes_and_kept_volumes_grow() {
 }
 
 #[tokio::test]
-async fn a_change_that_restarts_no_pod_brings_no_update_along() {
+async fn a_change_that_restarts_no_pod_triggers_no_update() {
     let spec = |mode: &str, tag: Option<&str>| json!({"mode": mode, "updates": {"policy": "Manual"}, "image": {"tag": tag}, "broker": {"groups": 1}});
     let (fake, _) = running(spec("multi-master", None)).await;
     let context = version(&fake, "2");

@@ -121,7 +121,7 @@ async fn a_group_learns_the_readers_that_it_has_missed_when_it_returns_and_when_
 }
 
 #[tokio::test]
-async fn a_group_goes_when_its_messages_are_read_and_its_topics_are_elsewhere() {
+async fn a_group_is_removed_once_it_is_drained_and_its_topics_are_copied() {
     for mode in ["multi-master", "2m-2s-sync", "dledger"] {
         let (fake, context) = running(with_groups(mode, 3)).await;
         has_topics(&fake, 2, &[("only-here", 8)]);
@@ -198,7 +198,7 @@ async fn a_group_stays_open_while_the_other_master_waits_for_its_slave() {
 }
 
 #[tokio::test]
-async fn consumers_that_are_offline_are_named_until_the_user_gives_them_up() {
+async fn offline_consumers_are_reported_until_the_user_abandons_them() {
     let (fake, context) = running(with_groups("multi-master", 2)).await;
     unread(&fake, 1, "reports", 77, false);
     fake.user_applies("demo", with_groups("multi-master", 1));
@@ -232,7 +232,7 @@ async fn consumers_that_are_offline_are_named_until_the_user_gives_them_up() {
 }
 
 #[tokio::test]
-async fn a_group_without_its_master_is_a_trouble_until_the_user_gives_it_up() {
+async fn a_group_without_its_master_is_reported_until_the_user_declares_it_lost() {
     let spec = |groups: i32, scale_in: Value| {
         let mut spec = with_groups("multi-master", groups);
         spec["broker"]["scaleIn"] = scale_in;
@@ -320,7 +320,7 @@ async fn a_draining_group_survives_a_restart_despite_an_old_lost_entry() {
 }
 
 #[tokio::test]
-async fn a_number_that_was_left_out_removes_no_group() {
+async fn omitting_the_group_count_removes_no_group() {
     let (fake, context) = running(with_groups("multi-master", 3)).await;
     fake.user_applies(
         "demo",

@@ -27,7 +27,7 @@ fn secrets(fake: &FakeKube) -> BTreeMap<String, SecretData> {
 }
 
 #[tokio::test]
-async fn passwords_and_keys_are_made_once_and_are_only_in_secrets() {
+async fn passwords_and_keys_are_generated_once_and_stored_only_in_secrets() {
     let (fake, context) = running(secure(&json!({"mode": "Enforcing"}))).await;
     let made = secrets(&fake);
     assert_eq!(
@@ -76,7 +76,7 @@ async fn passwords_and_keys_are_made_once_and_are_only_in_secrets() {
 }
 
 #[tokio::test]
-async fn a_user_that_was_there_before_is_the_first_one() {
+async fn an_existing_admin_secret_provides_the_initial_user() {
     let fake = FakeKube::default();
     let before = json!({"metadata": {"name": "demo-rocketmq-admin", "namespace": "shop"}, "data": {"username": "Ym9zcw==", "password": "c2VjcmV0IQ=="}});
     fake.insert("secrets", before);
@@ -100,7 +100,7 @@ async fn a_user_that_was_there_before_is_the_first_one() {
 }
 
 #[tokio::test]
-async fn a_certificate_that_is_not_there_stops_the_change_and_not_the_cluster() {
+async fn a_missing_certificate_blocks_the_change_but_not_the_cluster() {
     let (fake, context) = running(multi_master()).await;
     let mut spec = multi_master();
     spec["security"] = json!({"tls": {"secretRef": {"name": "mine"}}});
@@ -122,7 +122,7 @@ async fn a_certificate_that_is_not_there_stops_the_change_and_not_the_cluster() 
 }
 
 #[tokio::test]
-async fn it_is_turned_on_in_a_running_cluster_one_pod_at_a_time() {
+async fn security_is_enabled_in_a_running_cluster_one_pod_at_a_time() {
     let (fake, context) = running(json!({"mode": "2m-2s-async"})).await;
     fake.user_applies("demo", secure(&json!({"mode": "Enforcing"})));
     converge(&fake, &context, "demo").await;
@@ -160,7 +160,7 @@ async fn brokers_get_a_new_password_one_pod_at_a_time() {
 }
 
 #[tokio::test]
-async fn a_deleted_secret_of_the_brokers_returns_with_its_password() {
+async fn a_deleted_broker_secret_is_recreated_with_its_password() {
     let first = "demo-rocketmq-internal";
     let second = "demo-rocketmq-internal-2";
     let mut spec = secure(&Value::Null);
@@ -181,7 +181,7 @@ async fn a_deleted_secret_of_the_brokers_returns_with_its_password() {
 }
 
 #[tokio::test]
-async fn the_certificate_returns_although_the_ca_was_lost_before() {
+async fn the_certificate_is_recreated_even_if_the_ca_was_lost() {
     let (fake, context) = running(secure(&json!({}))).await;
     fake.remove("secrets", "demo-rocketmq-ca");
     converge(&fake, &context, "demo").await;
@@ -293,7 +293,7 @@ fn accepts(own: &SecretData, peer: &SecretData) -> bool {
 const OWN_TLS: &str = "demo-rocketmq-tls";
 
 #[tokio::test]
-async fn the_ca_is_renewed_without_a_restart_however_that_begins_and_wherever_it_is_interrupted() {
+async fn ca_renewal_needs_no_restart_however_it_is_triggered_or_interrupted() {
     let spec = |generation: i32| {
         let renewal = json!({"generation": generation, "overlap": "0s"});
         json!({"mode": "single-master", "security": {"tls": {}, "caRenewal": renewal}})
@@ -418,7 +418,7 @@ async fn a_missing_permission_for_secrets_stalls_this_generation_and_names_the_r
 }
 
 #[tokio::test]
-async fn the_certificate_follows_the_host_for_clients_outside() {
+async fn the_certificate_follows_the_external_host_name() {
     let mut spec = json!({"mode": "single-master", "security": {"tls": {}}});
     let (fake, context) = running(spec.clone()).await;
     let has_name = |host: &str| {

@@ -282,7 +282,7 @@ async fn a_deleted_user_does_not_return_with_a_group() {
 }
 
 #[tokio::test]
-async fn a_topic_comes_to_all_groups_and_is_put_back() {
+async fn a_topic_is_created_on_all_groups_and_drift_is_reverted() {
     let (fake, memory, shared) = setup();
     memory.set("a", "other", 3);
     assert_eq!(
@@ -363,7 +363,7 @@ async fn a_broker_that_was_down_gets_the_change_later() {
 }
 
 #[tokio::test]
-async fn what_was_deleted_while_nobody_looked_is_found() {
+async fn objects_deleted_while_the_operator_was_down_are_detected() {
     let (fake, memory, before) = setup();
     let spec =
         |when: &str| json!({"clusterRef": {"name": "demo"}, "queues": 1, "whenDeleted": when});
@@ -412,7 +412,7 @@ async fn no_topic_is_forgotten_when_the_operator_dies() {
 }
 
 #[tokio::test]
-async fn an_unreadable_object_lets_nothing_be_deleted() {
+async fn an_unreadable_object_causes_no_deletion() {
     let (fake, memory, shared) = setup();
     let spec = json!({"clusterRef": {"name": "demo"}, "queues": 1, "whenDeleted": "Delete"});
     apply(&fake, "rockettopics", "orders", spec);
@@ -425,7 +425,7 @@ async fn an_unreadable_object_lets_nothing_be_deleted() {
 }
 
 #[tokio::test]
-async fn an_object_with_an_unknown_field_says_so_and_its_topic_stays_as_it_is() {
+async fn an_unknown_field_is_reported_and_the_topic_stays_unchanged() {
     let (fake, memory, shared) = setup();
     let spec = json!({"clusterRef": {"name": "demo"}, "queues": 1, "whenDeleted": "Delete"});
     apply(&fake, "rockettopics", "orders", spec);
@@ -456,7 +456,7 @@ async fn an_object_with_an_unknown_field_says_so_and_its_topic_stays_as_it_is() 
 }
 
 #[tokio::test]
-async fn an_object_without_a_cluster_says_so() {
+async fn an_object_reports_that_its_cluster_is_missing() {
     let (fake, _, shared) = setup();
     apply(
         &fake,
@@ -512,7 +512,7 @@ async fn with_security(fake: &FakeKube, shared: &Arc<MetadataReconcileContext>, 
 }
 
 #[tokio::test]
-async fn a_user_gets_a_secret_and_goes_with_its_object() {
+async fn a_user_gets_a_secret_and_is_deleted_with_its_object() {
     let (fake, memory, shared) = setup();
     let spec = json!({"clusterRef": {"name": "demo"}, "publish": ["orders"], "consume": ["orders"], "consumerGroups": ["billing"]});
     apply(&fake, "rocketusers", "billing", spec);

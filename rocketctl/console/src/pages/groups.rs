@@ -107,7 +107,7 @@ pub(crate) fn lag(
     // Lite topics have no rates, so the change of their lag comes from the last two responses.
     let queue_rates = rates.produced_per_second.zip(rates.consumed_per_second);
     let lite_lag_changes = progress.iter().zip(&current).map(|(response, broker)| {
-        let (previous_ms, previous) = response.previous_time_and_value.as_ref()?;
+        let (previous_ms, previous) = response.previous_sample.as_ref()?;
         let seconds = (response.fetched_at_ms - previous_ms) as f64 / 1000.0;
         let change = broker.stats.lite_lag? - previous.stats.lite_lag?;
         (seconds >= 0.5).then(|| change as f64 / seconds)

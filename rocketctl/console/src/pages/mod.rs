@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_list_is_cut_and_searched() {
+    fn a_long_list_is_paginated_and_searched() {
         let names = || (0..2_000).map(|n| format!("Topic-{n:04}"));
         let last = paginate(names(), "", 999);
         assert_eq!((last.page, last.pages, last.total), (100, 100, 2_000));

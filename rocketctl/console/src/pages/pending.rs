@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use admin::{SCHEDULE_TOPIC, UnresponsiveBrokers};
 use serde::Serialize;
 
-use crate::cache::{BrokerStatusReport, DelayedAndHalfMessageStats, HALF_TOPIC};
+use crate::cache::{BrokerStatusReport, HALF_TOPIC, PendingMessageStats};
 
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct DelayedAndHalfMessagesPage {
+pub(crate) struct PendingMessagesPage {
     /// Whether any broker has timers. `None` if no responding broker has them, but others have not
     /// responded.
     pub(crate) timers: Option<bool>,
@@ -58,20 +58,18 @@ pub(crate) struct PendingTransactionsRow {
 
 /// The responses of a master. The error is `true` if the master refused the request, and `false` if
 /// it did not respond.
-pub(crate) type BrokerDelayedAndHalfStatsResult<'a> =
-    Result<(&'a BrokerStatusReport, &'a DelayedAndHalfMessageStats), bool>;
+pub(crate) type PendingStatsResult<'a> =
+    Result<(&'a BrokerStatusReport, &'a PendingMessageStats), bool>;
 
 /// Builds the page from the name and the responses of each master.
-pub(crate) fn page(
-    brokers: &[(String, BrokerDelayedAndHalfStatsResult<'_>)],
-) -> DelayedAndHalfMessagesPage {
+pub(crate) fn page(brokers: &[(String, PendingStatsResult<'_>)]) -> PendingMessagesPage {
     let mut topics: BTreeMap<&str, i64> = BTreeMap::new();
     let mut levels: BTreeMap<u32, (Option<String>, i64)> = BTreeMap::new();
     let mut has_timers = false;
-    let mut page = DelayedAndHalfMessagesPage {
+    let mut page = PendingMessagesPage {
         delay_topic: SCHEDULE_TOPIC,
         half_topic: HALF_TOPIC,
-        ..DelayedAndHalfMessagesPage::default()
+        ..PendingMessagesPage::default()
     };
 
     for (name, responses) in brokers {
@@ -140,7 +138,7 @@ pub(crate) fn page(
 fn open_transactions(
     broker: &str,
     report: &BrokerStatusReport,
-    stats: &DelayedAndHalfMessageStats,
+    stats: &PendingMessageStats,
 ) -> Option<PendingTransactionsRow> {
     let exact_count = report.runtime.open_transactions;
     let open = exact_count.unwrap_or_else(|| {
@@ -163,7 +161,7 @@ fn open_transactions(
 /// `scheduleMessageOffset_LEVEL=DELIVERED,END`, only once it has delivered one of its messages.
 fn waiting(
     report: &BrokerStatusReport,
-    pending: &DelayedAndHalfMessageStats,
+    pending: &PendingMessageStats,
 ) -> impl Iterator<Item = (u32, i64)> {
     pending
         .delay_queues
@@ -216,7 +214,7 @@ mod tests {
                 .collect(),
             ..TopicStatsTable::default()
         };
-        let held = DelayedAndHalfMessageStats {
+        let held = PendingMessageStats {
             delay_queues: Some(levels),
             timer_message_count_by_topic: Some(
                 [("orders".to_owned(), 2), ("old".to_owned(), 0)].into(),
@@ -224,7 +222,7 @@ mod tests {
             delay_levels: Some("1s 5s 10s".to_owned()),
             half_queue_progress: None,
         };
-        let old = DelayedAndHalfMessageStats::default();
+        let old = PendingMessageStats::default();
         let known = [
             ("a".to_owned(), Ok((&report, &held))),
             ("b".to_owned(), Ok((&report, &held))),

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_server_that_lacks_a_broker_is_not_one_that_is_silent() {
+    fn a_missing_broker_is_distinguished_from_an_unresponsive_name_server() {
         let report = |brokers: &str| {
             let table = format!(r#"{{"brokerAddrTable": {{"a": {{"brokerAddrs": {brokers}}}}}}}"#);
             let report = NameServerReport {

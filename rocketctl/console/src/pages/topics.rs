@@ -111,14 +111,13 @@ pub(crate) fn queues(
             continue;
         };
         for (queue, offsets) in current.offset_table.iter() {
-            let previous_sample =
-                response
-                    .previous_time_and_value
-                    .as_ref()
-                    .and_then(|(time_ms, table)| {
-                        let offsets = table.offset_table.get(queue)?;
-                        Some((*time_ms, offsets.max_offset))
-                    });
+            let previous_sample = response
+                .previous_sample
+                .as_ref()
+                .and_then(|(time_ms, table)| {
+                    let offsets = table.offset_table.get(queue)?;
+                    Some((*time_ms, offsets.max_offset))
+                });
             queues.push(TopicQueueRow {
                 broker: queue.broker_name.clone(),
                 id: queue.queue_id,
@@ -221,7 +220,7 @@ mod tests {
         let known = CachedAdminResponse {
             value: Some(table(&[10, 10, 10, 1_000])),
             fetched_at_ms: 12_000,
-            previous_time_and_value: Some((2_000, table(&[0, 0, 0, 0]))),
+            previous_sample: Some((2_000, table(&[0, 0, 0, 0]))),
             ..CachedAdminResponse::default()
         };
         let stats = BTreeMap::from([("a".to_owned(), known)]);

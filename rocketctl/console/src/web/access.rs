@@ -6,12 +6,12 @@ use axum::response::Response;
 use futures::future::{join, join_all, join5};
 
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
-use crate::cache::{AdminResponseCacheReader, missing_brokers};
+use crate::cache::{CacheReader, missing_brokers};
 use crate::pages::access::{self, AccessPage, BrokerQuotas};
 
 /// Returns the name of a master if its configuration says that it does not authenticate clients.
 async fn name_if_unauthenticated(
-    cache: &AdminResponseCacheReader,
+    cache: &CacheReader,
     (broker, address): &(String, String),
 ) -> Option<String> {
     let config = cache.broker_config(address).await.value?;

@@ -11,10 +11,10 @@ use serde::Serialize;
 
 use super::check_name;
 use super::messages::{find, read};
-use super::mutation::{ClusterChangeFormRequest, ClusterChangeResultsPage, PerTargetChangeOutcome};
+use super::mutation::{ChangeForm, ChangeResultsPage, TargetOutcome};
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use super::topics::{ConsoleSendError, PRODUCER, encoded, route, send_outcome, stats};
-use crate::cache::{AdminResponseCacheReader, LIST_TTL};
+use crate::cache::{CacheReader, LIST_TTL};
 use crate::pages::messages::MessageSearchResults;
 use crate::pages::{Pagination, topics};
 
@@ -39,7 +39,7 @@ struct DeadLetterQueueRow {
 }
 
 async fn sums(
-    cache: &AdminResponseCacheReader,
+    cache: &CacheReader,
     names: &BTreeSet<String>,
     topic: String,
 ) -> Option<topics::TopicTotals> {
@@ -134,10 +134,7 @@ pub(super) async fn detail(Path(group): Path<String>, visit: ConsoleRequestConte
 }
 
 /// Sends messages again: to their topic, or only to this group.
-pub(super) async fn resend(
-    Path(group): Path<String>,
-    change: ClusterChangeFormRequest,
-) -> Response {
+pub(super) async fn resend(Path(group): Path<String>, change: ChangeForm) -> Response {
     let mut places: Vec<&str> = change.all("message").collect();
     if places.is_empty() || places.len() > MAX_SENT {
         return ConsolePageError::bad_request(format!("Choose 1 to {MAX_SENT} messages."))
@@ -160,11 +157,11 @@ pub(super) async fn resend(
     let mut results = Vec::new();
     for place in places {
         let result = resend_one(&change.context, &cache, &group, place, to_all_groups).await;
-        results.push(PerTargetChangeOutcome::new(place, result));
+        results.push(TargetOutcome::new(place, result));
     }
 
     let back_link = format!("/letters/{}", encoded(&group));
-    change.results(&ClusterChangeResultsPage::new(
+    change.results(&ChangeResultsPage::new(
         "Resend", &group, back_link, results,
     ))
 }
@@ -173,7 +170,7 @@ pub(super) async fn resend(
 /// slashes.
 async fn resend_one(
     visit: &ConsoleRequestContext,
-    cache: &AdminResponseCacheReader,
+    cache: &CacheReader,
     group: &str,
     place: &str,
     to_all_groups: bool,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use admin::{
-    AdminError, BrokerConsumeProgress, ConsumerGroupBrokerReports, ConsumerGroupHistory,
+    AdminError, BrokerConsumeProgress, ConsumerGroupHistory, ConsumerGroupSnapshot,
     OffsetResetPreviewRow, OffsetResetTarget, is_system_group, require_masters,
 };
 use axum::extract::Path;
@@ -15,16 +15,16 @@ use serde::Serialize;
 
 use super::check_name;
 use super::locale::DisplayLocale;
-use super::mutation::{ClusterChangeFormRequest, ClusterChangeResultsPage, PerTargetChangeOutcome};
+use super::mutation::{ChangeForm, ChangeResultsPage, TargetOutcome};
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use super::topics::{encoded, route};
-use crate::cache::{AdminResponseCacheReader, CachedAdminResponse, DETAIL_TTL, LIST_TTL};
+use crate::cache::{CacheReader, CachedAdminResponse, DETAIL_TTL, LIST_TTL};
 use crate::pages::groups;
 
 /// Records the responses of all masters in the history of a group, and returns that history. It is
 /// empty if a response is missing.
 fn history(
-    cache: &AdminResponseCacheReader,
+    cache: &CacheReader,
     group: &str,
     progress: &[&CachedAdminResponse<BrokerConsumeProgress>],
 ) -> ConsumerGroupHistory {
@@ -99,7 +99,7 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
 
 /// Adds the responses of one master to `snapshot`, whose `queue_progress` must be complete already.
 fn add_broker_responses(
-    snapshot: &mut ConsumerGroupBrokerReports,
+    snapshot: &mut ConsumerGroupSnapshot,
     broker: &str,
     progress: &CachedAdminResponse<BrokerConsumeProgress>,
     members: &CachedAdminResponse<Option<ConsumerConnection>>,
@@ -130,7 +130,7 @@ fn add_broker_responses(
 
 /// Collects the data of a group's detail page.
 async fn page(
-    cache: &AdminResponseCacheReader,
+    cache: &CacheReader,
     name: &str,
 ) -> Result<groups::ConsumerGroupDetailPage, ConsolePageError> {
     check_name(name)?;
@@ -146,11 +146,11 @@ async fn page(
     let (responses, dead_letters) = futures::join!(join_all(requests), cache.dead_letters(name));
 
     let progress: Vec<_> = responses.iter().map(|(progress, ..)| progress).collect();
-    let mut snapshot = ConsumerGroupBrokerReports {
+    let mut snapshot = ConsumerGroupSnapshot {
         queue_progress: groups::queues(progress.iter().copied()),
         history: history(cache, name, &progress),
         dead_letters,
-        ..ConsumerGroupBrokerReports::default()
+        ..ConsumerGroupSnapshot::default()
     };
     for ((broker, address), (progress, members, config)) in masters.into_iter().zip(&responses) {
         add_broker_responses(&mut snapshot, &broker, progress, members, config);
@@ -292,7 +292,7 @@ pub(super) async fn preview_reset(
     }
 }
 
-pub(super) async fn reset(Path(group): Path<String>, change: ClusterChangeFormRequest) -> Response {
+pub(super) async fn reset(Path(group): Path<String>, change: ChangeForm) -> Response {
     let topic = change.get("topic");
     let visit = &change.context;
     let Some(reset_position) = reset_target(change.get("to"), visit.locale()) else {
@@ -320,17 +320,17 @@ pub(super) async fn reset(Path(group): Path<String>, change: ClusterChangeFormRe
         match outcome {
             Ok(queues) => results.extend(queues.into_iter().map(|reset| {
                 let target = format!("{broker} {}", reset.queue.queue_id);
-                PerTargetChangeOutcome::new(
+                TargetOutcome::new(
                     target,
                     Ok::<_, AdminError>(reset.new_consumer_offset.to_string()),
                 )
             })),
-            Err(error) => results.push(PerTargetChangeOutcome::new(broker, Err(error))),
+            Err(error) => results.push(TargetOutcome::new(broker, Err(error))),
         }
     }
 
     visit.cluster.invalidate(&group);
-    change.results(&ClusterChangeResultsPage::new(
+    change.results(&ChangeResultsPage::new(
         "Reset offsets",
         &group,
         format!("/groups/{}", encoded(&group)),

@@ -3,7 +3,7 @@
 use futures::future::join_all;
 use protocol::lite::is_parent;
 
-use crate::cache::AdminResponseCacheReader;
+use crate::cache::CacheReader;
 use crate::pages::lite::{self, LiteParentTopicSummary, LiteTopicRow};
 use crate::pages::topics::TopicBrokerRow;
 
@@ -11,7 +11,7 @@ use crate::pages::topics::TopicBrokerRow;
 ///
 /// `searched_name` is a lite topic to look up on every broker, or empty for no lookup.
 pub(super) async fn parent(
-    cache: &AdminResponseCacheReader,
+    cache: &CacheReader,
     topic: &str,
     brokers: &[TopicBrokerRow],
     searched_name: &str,

@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_read_in_the_zone_of_the_reader() {
+    fn times_are_parsed_in_the_time_zone_of_the_user() {
         let reader = reader(ConsoleLanguage::Chinese);
         assert_eq!(reader.parse("-2h"), Some(reader.now_ms - 7_200_000));
         assert_eq!(reader.parse("2023-11-14T22:13"), Some(1_699_999_980_000));

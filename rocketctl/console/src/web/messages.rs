@@ -18,10 +18,10 @@ use protocol::constants::DLQ_GROUP_TOPIC_PREFIX;
 use protocol::trace::{TRACE_TOPIC, TraceRecord, TraceType};
 use serde::Serialize;
 
-use super::mutation::ClusterChangeFormRequest;
+use super::mutation::ChangeForm;
 use super::request_context::{ConsolePageError, ConsoleRequestContext, internal_error};
 use super::topics::route;
-use crate::cache::{AdminResponseCacheReader, ClusterUnavailable, SEARCHES};
+use crate::cache::{CacheReader, ClusterUnavailable, SEARCHES};
 use crate::pages::messages::{
     self, LIMITS, MAX_DISPLAY_BYTES, MessageSearchResults, STREAMING_LIMITS,
 };
@@ -140,7 +140,7 @@ pub(super) async fn search(visit: ConsoleRequestContext) -> Response {
 
 /// Saves the search in the form under a name, for all users. If the form has no topic, deletes the
 /// saved search with that name instead.
-pub(super) async fn save_search(change: ClusterChangeFormRequest) -> Response {
+pub(super) async fn save_search(change: ChangeForm) -> Response {
     let name = change.get("name");
     if name.is_empty() || name.chars().count() > MAX_NAME || name.chars().any(char::is_control) {
         let why = "A name has 1 to 64 characters.";
@@ -293,7 +293,7 @@ type MessageDetailPathParams = Path<(String, String, i32, i64)>;
 /// Reads the message at an offset of a queue, and returns it with the route of its topic.
 pub(super) async fn read(
     visit: &ConsoleRequestContext,
-    cache: &AdminResponseCacheReader,
+    cache: &CacheReader,
     (topic, broker, queue, offset): &(String, String, i32, i64),
 ) -> Result<(TopicRouteData, MessageExt), ConsolePageError> {
     let route = route(cache, topic).await?;
@@ -313,7 +313,7 @@ pub(super) async fn read(
 /// `broker` is the address of the broker that stores the message.
 async fn trace(
     visit: &ConsoleRequestContext,
-    cache: &AdminResponseCacheReader,
+    cache: &CacheReader,
     broker: &str,
     id: &str,
 ) -> Option<Vec<TraceRecord>> {
@@ -424,13 +424,13 @@ mod tests {
     use super::super::sign_in::ConsoleSessionStore;
     use super::super::{ConsoleAppState, ConsoleSettings};
     use super::*;
-    use crate::cache::ClusterAdminResponseCache;
+    use crate::cache::ClusterCache;
     use crate::pages::pending;
 
     async fn visit(address: &str) -> ConsoleRequestContext {
         let admin = AdminClient::new(RemotingClient::new(ClientConfig::default()), "");
         let app = Arc::new(ConsoleAppState {
-            cluster: Arc::new(ClusterAdminResponseCache::new(admin)),
+            cluster: Arc::new(ClusterCache::new(admin)),
             settings: ConsoleSettings::default(),
             templates: Templates::new(),
             csrf_token: String::new(),
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_not_known_is_not_called_absent() {
+    async fn unknown_values_are_not_shown_as_absent() {
         let visit = visit("/waiting").await;
         let brokers = [
             ("b-0".to_owned(), Err(false)),
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_page_that_is_sent_in_parts_is_whole() {
+    async fn a_streamed_page_is_complete_and_in_order() {
         let visit = visit("/messages?topic=orders").await;
         let wanted = search_criteria(&visit).unwrap_or_default();
         let route = TopicRouteData::default();

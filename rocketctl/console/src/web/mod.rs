@@ -40,11 +40,9 @@ use remoting::listen::TcpListener;
 use tower_service::Service as _;
 
 pub use self::proxy::{AuthProxySettings, HeaderName, IpNet, ParseIpNetworkError, network};
-use self::request_context::{
-    ConsolePageError, ConsoleUrlPrefix, JsonFormatRequestedFlag, Templates,
-};
+use self::request_context::{ConsolePageError, ConsoleUrlPrefix, JsonRequested, Templates};
 use self::sign_in::ConsoleSessionStore;
-use crate::cache::ClusterAdminResponseCache;
+use crate::cache::ClusterCache;
 
 /// The console's default port. No server of Apache RocketMQ or RocketCluster uses it, whereas 8080
 /// to 8082 belong to RocketMQ's proxy and dashboard.
@@ -80,7 +78,7 @@ pub struct ConsoleSettings {
 }
 
 struct ConsoleAppState {
-    cluster: Arc<ClusterAdminResponseCache>,
+    cluster: Arc<ClusterCache>,
     settings: ConsoleSettings,
     templates: Templates,
     /// The CSRF token for visitors without a session. Only pages that this process serves contain
@@ -103,7 +101,7 @@ pub async fn serve(
 ) -> io::Result<()> {
     let address = listener.local_addr()?;
     let app = Arc::new(ConsoleAppState {
-        cluster: Arc::new(ClusterAdminResponseCache::new(admin)),
+        cluster: Arc::new(ClusterCache::new(admin)),
         settings,
         templates: Templates::new(),
         csrf_token: token()?,
@@ -231,9 +229,7 @@ async fn normalize_request(
 
     *request.uri_mut() = uri;
     request.extensions_mut().insert(ConsoleUrlPrefix(prefix));
-    request
-        .extensions_mut()
-        .insert(JsonFormatRequestedFlag(wants_json));
+    request.extensions_mut().insert(JsonRequested(wants_json));
     Ok(request)
 }
 
@@ -334,7 +330,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_and_prefixes() {
+    fn host_names_and_path_prefixes_are_validated() {
         let known = BTreeSet::from(["laptop".to_owned()]);
         for host in [
             "127.0.0.1:8090",

@@ -13,19 +13,19 @@ use serde::Serialize;
 
 use super::ConsoleAppState;
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
-use crate::cache::AdminResponseCacheReader;
+use crate::cache::CacheReader;
 
 /// How long the body of a form may take to arrive after its headers.
 const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A form that was submitted from one of the console's own pages. A handler that extracts this type
 /// is allowed to change the cluster.
-pub(super) struct ClusterChangeFormRequest {
+pub(super) struct ChangeForm {
     pub(super) context: ConsoleRequestContext,
     form: CsrfVerifiedForm,
 }
 
-impl FromRequest<Arc<ConsoleAppState>> for ClusterChangeFormRequest {
+impl FromRequest<Arc<ConsoleAppState>> for ChangeForm {
     type Rejection = Response;
 
     async fn from_request(
@@ -126,10 +126,10 @@ impl CsrfVerifiedForm {
     }
 }
 
-impl ClusterChangeFormRequest {
+impl ChangeForm {
     /// Returns a cache reader that waits longer for the servers than a page's reader does, because
     /// no page refresh retries a change.
-    pub(super) fn reader(&self) -> AdminResponseCacheReader {
+    pub(super) fn reader(&self) -> CacheReader {
         self.context.cluster.reader_within(AdminClient::TIMEOUT)
     }
 
@@ -151,7 +151,7 @@ impl ClusterChangeFormRequest {
         self.get(name).parse().ok()
     }
 
-    pub(super) fn results(&self, results: &ClusterChangeResultsPage) -> Response {
+    pub(super) fn results(&self, results: &ChangeResultsPage) -> Response {
         self.context.show("results.html", results)
     }
 }
@@ -159,24 +159,24 @@ impl ClusterChangeFormRequest {
 /// The page that shows the outcome of a change for each of its targets.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct ClusterChangeResultsPage {
+pub(super) struct ChangeResultsPage {
     pub(super) title: &'static str,
     pub(super) subject: String,
     /// The path of the page to continue with, without the proxy's prefix.
     pub(super) back: String,
     pub(super) failed: usize,
-    pub(super) results: Vec<PerTargetChangeOutcome>,
+    pub(super) results: Vec<TargetOutcome>,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct PerTargetChangeOutcome {
+pub(super) struct TargetOutcome {
     pub(super) target: String,
     pub(super) done: bool,
     pub(super) detail: String,
 }
 
-impl PerTargetChangeOutcome {
+impl TargetOutcome {
     pub(super) fn new<E: std::fmt::Display>(
         target: impl Into<String>,
         result: Result<String, E>,
@@ -189,12 +189,12 @@ impl PerTargetChangeOutcome {
     }
 }
 
-impl ClusterChangeResultsPage {
+impl ChangeResultsPage {
     pub(super) fn new(
         title: &'static str,
         subject: &str,
         back: String,
-        results: Vec<PerTargetChangeOutcome>,
+        results: Vec<TargetOutcome>,
     ) -> Self {
         Self {
             title,
@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forms_of_other_sites_are_told_from_our_own() {
+    fn cross_site_forms_are_distinguished_from_same_origin_forms() {
         let own = |pairs: &[(&'static str, &str)]| {
             let headers = pairs
                 .iter()

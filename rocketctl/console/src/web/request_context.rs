@@ -19,7 +19,7 @@ use serde::Serialize;
 
 use super::locale::{ConsoleLanguage, DisplayLocale};
 use super::{ConsoleAppState, file_content, token};
-use crate::cache::{ClusterAdminResponseCache, ClusterUnavailable};
+use crate::cache::{ClusterCache, ClusterUnavailable};
 use crate::pages::{Pagination, paginate};
 
 /// The path under which a proxy serves the console.
@@ -28,7 +28,7 @@ pub(super) struct ConsoleUrlPrefix(pub(super) String);
 
 /// A request extension that says whether the path ended with `.json`.
 #[derive(Clone, Copy, Default)]
-pub(super) struct JsonFormatRequestedFlag(pub(super) bool);
+pub(super) struct JsonRequested(pub(super) bool);
 
 /// The query parameters that every page accepts and remembers in a cookie.
 const PREFERENCE_PARAMS: [&str; 3] = ["lang", "zone", "theme"];
@@ -40,7 +40,7 @@ pub(super) struct ConsoleUserContext {
     pub(super) user: String,
     /// Whether a proxy has authenticated the user. If so, the user can sign out only at the proxy.
     pub(super) is_proxy_authenticated: bool,
-    pub(super) cluster: Arc<ClusterAdminResponseCache>,
+    pub(super) cluster: Arc<ClusterCache>,
     /// The CSRF token, which only the pages of this session contain.
     pub(super) csrf_token: String,
 }
@@ -52,11 +52,11 @@ impl ConsoleUserContext {
         app: &ConsoleAppState,
         credentials: &Credentials,
         is_proxy_authenticated: bool,
-        cluster: Option<Arc<ClusterAdminResponseCache>>,
+        cluster: Option<Arc<ClusterCache>>,
     ) -> Result<Self, ConsolePageError> {
         let cluster = cluster.unwrap_or_else(|| {
             let signing_credentials = Some(Arc::new(credentials.clone()));
-            Arc::new(ClusterAdminResponseCache::new(
+            Arc::new(ClusterCache::new(
                 app.cluster.admin().signed_as(signing_credentials),
             ))
         });
@@ -87,7 +87,7 @@ pub(super) fn credentials(user: &str, password: &str) -> Credentials {
 pub(super) struct ConsoleRequestContext {
     app: Arc<ConsoleAppState>,
     /// The cluster as the signed-in user sees it.
-    pub(super) cluster: Arc<ClusterAdminResponseCache>,
+    pub(super) cluster: Arc<ClusterCache>,
     user: Option<String>,
     /// The CSRF token that this visitor's forms must contain.
     pub(super) csrf_token: String,
@@ -119,7 +119,7 @@ impl FromRequestParts<Arc<ConsoleAppState>> for ConsoleRequestContext {
 
         let has_json_suffix = parts
             .extensions
-            .get::<JsonFormatRequestedFlag>()
+            .get::<JsonRequested>()
             .is_some_and(|json| json.0);
         let wants_json = has_json_suffix
             || query
@@ -487,7 +487,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_is_sent_to_another_site() {
+    fn redirects_never_lead_to_another_site() {
         assert_eq!(
             safe_redirect_target("/topics?search=a%20b"),
             "/topics?search=a%20b"

@@ -25,8 +25,8 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use super::request_context::{
-    ConsolePageError, ConsoleRequestContext, ConsoleUrlPrefix, ConsoleUserContext,
-    JsonFormatRequestedFlag, cookie, credentials, redirect, secret,
+    ConsolePageError, ConsoleRequestContext, ConsoleUrlPrefix, ConsoleUserContext, JsonRequested,
+    cookie, credentials, redirect, secret,
 };
 use super::{ConsoleAppState, mutation, proxy};
 
@@ -217,7 +217,7 @@ pub(super) async fn check(
 
     let has_json_suffix = request
         .extensions()
-        .get::<JsonFormatRequestedFlag>()
+        .get::<JsonRequested>()
         .is_some_and(|json| json.0);
     let query = request.uri().query().unwrap_or_default();
     let wants_json = has_json_suffix || query.split('&').any(|pair| pair == "format=json");
@@ -418,7 +418,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_user_with_many_sessions_ends_only_their_own() {
+    fn a_user_at_the_session_limit_evicts_only_their_own_sessions() {
         let start = Instant::now();
         let names: Vec<String> = (0..MAX_SESSIONS).map(|n| n.to_string()).collect();
 

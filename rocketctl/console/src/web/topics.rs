@@ -16,10 +16,10 @@ use protocol::body::{
 use protocol::message::{property, push_property};
 use serde::Serialize;
 
-use super::mutation::{ClusterChangeFormRequest, ClusterChangeResultsPage, PerTargetChangeOutcome};
+use super::mutation::{ChangeForm, ChangeResultsPage, TargetOutcome};
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use super::{check_name, lite};
-use crate::cache::{AdminResponseCacheReader, CachedAdminResponse, DETAIL_TTL, LIST_TTL};
+use crate::cache::{CacheReader, CachedAdminResponse, DETAIL_TTL, LIST_TTL};
 use crate::pages::{TopicKind, topics};
 
 /// The producer group of test messages.
@@ -29,7 +29,7 @@ const MAX_QUEUES: i32 = 1024;
 
 /// Fetches the statistics of a topic, by broker name. Cached responses are reused for `ttl`.
 pub(super) async fn stats(
-    cache: &AdminResponseCacheReader,
+    cache: &CacheReader,
     route: &TopicRouteData,
     topic: &str,
     ttl: std::time::Duration,
@@ -87,7 +87,7 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
 }
 
 /// Builds a topic's row in the topic list. Its figures are unknown if the route is not available.
-async fn topic_row(cache: &AdminResponseCacheReader, name: &str) -> topics::TopicRow {
+async fn topic_row(cache: &CacheReader, name: &str) -> topics::TopicRow {
     let route_response = cache.route(name).await.value;
     let mut row = topics::TopicRow {
         name: name.to_owned(),
@@ -108,7 +108,7 @@ async fn topic_row(cache: &AdminResponseCacheReader, name: &str) -> topics::Topi
 
 /// Returns the route of a topic, or an error page that explains why there is none.
 pub(super) async fn route(
-    cache: &AdminResponseCacheReader,
+    cache: &CacheReader,
     topic: &str,
 ) -> Result<TopicRouteData, ConsolePageError> {
     check_name(topic)?;
@@ -120,7 +120,7 @@ pub(super) async fn route(
 
 /// Builds the row of one broker on a topic's page.
 async fn broker_row(
-    cache: &AdminResponseCacheReader,
+    cache: &CacheReader,
     route: &TopicRouteData,
     topic: &str,
     data: &QueueData,
@@ -143,7 +143,7 @@ async fn broker_row(
 
 /// Returns the lag of a consumer group in each of its queues on these brokers.
 async fn lag_by_queue(
-    cache: &AdminResponseCacheReader,
+    cache: &CacheReader,
     brokers: &[topics::TopicBrokerRow],
     group: &str,
 ) -> BTreeMap<MessageQueue, i64> {
@@ -166,7 +166,7 @@ async fn lag_by_queue(
 /// Collects the data of a topic's page.
 async fn page(
     visit: &ConsoleRequestContext,
-    cache: &AdminResponseCacheReader,
+    cache: &CacheReader,
     name: &str,
 ) -> Result<topics::TopicDetailPage, ConsolePageError> {
     let route = route(cache, name).await?;
@@ -262,7 +262,7 @@ pub(super) async fn preview_delete(
     visit.show("delete.html", &DeleteTopicPreview { topic, unconsumed })
 }
 
-pub(super) async fn delete(Path(name): Path<String>, change: ClusterChangeFormRequest) -> Response {
+pub(super) async fn delete(Path(name): Path<String>, change: ChangeForm) -> Response {
     if change.get("name") != name {
         return ConsolePageError::bad_request("Type the name of the topic to delete it.")
             .show(&change.context);
@@ -282,7 +282,7 @@ pub(super) async fn delete(Path(name): Path<String>, change: ClusterChangeFormRe
     let results = outcomes(brokers, admin.delete_topic(&addresses, &name, None).await);
     change.context.cluster.invalidate(&name);
 
-    change.results(&ClusterChangeResultsPage::new(
+    change.results(&ChangeResultsPage::new(
         "Delete topic",
         &name,
         "/topics".to_owned(),
@@ -291,7 +291,7 @@ pub(super) async fn delete(Path(name): Path<String>, change: ClusterChangeFormRe
 }
 
 /// Returns a patch with the topic settings that are filled in on the form.
-fn settings(change: &ClusterChangeFormRequest) -> Result<TopicConfigPatch, ConsolePageError> {
+fn settings(change: &ChangeForm) -> Result<TopicConfigPatch, ConsolePageError> {
     let queues = change
         .number::<i32>("queues")
         .filter(|queues| (1..=MAX_QUEUES).contains(queues));
@@ -323,7 +323,7 @@ fn settings(change: &ClusterChangeFormRequest) -> Result<TopicConfigPatch, Conso
 /// Returns the changes that the form would make on `masters`. Reads their current settings
 /// directly, because the cache may be stale.
 async fn plan(
-    change: &ClusterChangeFormRequest,
+    change: &ChangeForm,
     name: &str,
     masters: &BTreeMap<String, String>,
 ) -> Result<Vec<BrokerTopicConfigDiff>, ConsolePageError> {
@@ -339,7 +339,7 @@ async fn plan(
 
 /// Applies planned changes to a topic, and responds with the outcome on each server.
 async fn apply(
-    change: &ClusterChangeFormRequest,
+    change: &ChangeForm,
     title: &'static str,
     name: &str,
     masters: BTreeMap<String, String>,
@@ -348,7 +348,7 @@ async fn apply(
     let admin = change.context.cluster.admin();
     let report = admin.apply_topic_changes(changes).await;
     change.context.cluster.invalidate(name);
-    change.results(&ClusterChangeResultsPage::new(
+    change.results(&ChangeResultsPage::new(
         title,
         name,
         format!("/topics/{}", encoded(name)),
@@ -356,7 +356,7 @@ async fn apply(
     ))
 }
 
-pub(super) async fn create(change: ClusterChangeFormRequest) -> Response {
+pub(super) async fn create(change: ChangeForm) -> Response {
     let name = change.get("name");
     if let Err(problem) = check_name(name) {
         return problem.show(&change.context);
@@ -379,7 +379,7 @@ pub(super) async fn create(change: ClusterChangeFormRequest) -> Response {
     problem.show(&change.context)
 }
 
-pub(super) async fn change(Path(name): Path<String>, change: ClusterChangeFormRequest) -> Response {
+pub(super) async fn change(Path(name): Path<String>, change: ChangeForm) -> Response {
     let masters = match route(&change.reader(), &name).await {
         Ok(route) => route_brokers(&route),
         Err(problem) => return problem.show(&change.context),
@@ -417,7 +417,7 @@ pub(super) enum ConsoleSendError {
     NotAcknowledged { detail: String },
 }
 
-pub(super) async fn send(Path(name): Path<String>, change: ClusterChangeFormRequest) -> Response {
+pub(super) async fn send(Path(name): Path<String>, change: ChangeForm) -> Response {
     let cache = change.reader();
     let route = match route(&cache, &name).await {
         Ok(route) => route,
@@ -467,16 +467,16 @@ pub(super) async fn send(Path(name): Path<String>, change: ClusterChangeFormRequ
         send_outcome(&sent, detail)
     });
     let target = format!("{} {}", queue.broker_name, queue.queue_id);
-    change.results(&ClusterChangeResultsPage::new(
+    change.results(&ChangeResultsPage::new(
         "Send message",
         &name,
         back,
-        vec![PerTargetChangeOutcome::new(target, result)],
+        vec![TargetOutcome::new(target, result)],
     ))
 }
 
 /// Encodes the properties of the test message that the form describes.
-fn message_properties(change: &ClusterChangeFormRequest, now_ms: u64) -> Vec<u8> {
+fn message_properties(change: &ChangeForm, now_ms: u64) -> Vec<u8> {
     let mut properties = Vec::new();
     for (name, value) in [
         (property::TAGS, change.get("tag")),
@@ -512,10 +512,7 @@ pub(super) fn encoded(name: &str) -> String {
 }
 
 /// Lists the outcome of a topic change on each of `brokers`, and then on the name servers.
-fn outcomes<T>(
-    brokers: Vec<String>,
-    report: TopicChangeResultsByServer<T>,
-) -> Vec<PerTargetChangeOutcome> {
+fn outcomes<T>(brokers: Vec<String>, report: TopicChangeResultsByServer<T>) -> Vec<TargetOutcome> {
     let name_servers = report
         .name_server_result
         .map(|result| ("name servers".to_owned(), result.map(drop)));
@@ -523,6 +520,6 @@ fn outcomes<T>(
         .into_iter()
         .zip(report.broker_results)
         .chain(name_servers)
-        .map(|(server, result)| PerTargetChangeOutcome::new(server, result.map(|()| String::new())))
+        .map(|(server, result)| TargetOutcome::new(server, result.map(|()| String::new())))
         .collect()
 }

@@ -224,7 +224,7 @@ const CASES: &[Case] = &[
 ];
 
 #[test]
-fn each_state_has_its_findings_and_each_reason_a_state() {
+fn each_cluster_state_yields_its_findings_and_every_reason_is_covered() {
     let mut unseen = Reason::ALL.to_vec();
     for (index, (change, brokers, messages)) in CASES.iter().enumerate() {
         let mut cluster = healthy();

@@ -11,9 +11,9 @@ use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 use operator_core::build::{BACKUP_PORT, DesiredKubeObjects, RESTORE};
 
-use super::{LocalPodWithAddress, environment, expand, map_argument, pod_spec};
+use super::{PlacedPod, environment, expand, map_argument, pod_spec};
 use crate::state::BUCKETS;
-use crate::state::network::LocalPodAddressAllocator;
+use crate::state::network::PodAddressAllocator;
 use crate::state::secrets::KubeSecretsByName;
 
 /// The index of the sidecar's port in its pod's block of ports, after the broker's ports.
@@ -21,7 +21,7 @@ const PORT_INDEX: usize = 6;
 
 /// A `rocketctl` process that replaces a pod's init container or sidecar.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct LocalHelperContainerSpec {
+pub(crate) struct HelperContainerSpec {
     pub(crate) args: Vec<String>,
     pub(crate) env: BTreeMap<String, String>,
     pub(crate) files: BTreeMap<PathBuf, String>,
@@ -35,32 +35,29 @@ pub(super) fn is_ours(container: &Container, name: &str) -> bool {
     container.name == name && image.contains("/rocketctl:")
 }
 
-pub(super) fn sidecar_port(
-    addresses: &LocalPodAddressAllocator,
-    pod: &LocalPodWithAddress<'_>,
-) -> Result<u16> {
+pub(super) fn sidecar_port(addresses: &PodAddressAllocator, pod: &PlacedPod<'_>) -> Result<u16> {
     let in_kubernetes = u16::try_from(BACKUP_PORT)?;
     Ok(addresses.port(pod.loopback_address_index, PORT_INDEX, in_kubernetes))
 }
 
 /// Plans the helper containers of one pod. The fields are arguments of [`super::make_pod`].
-pub(super) struct LocalHelperContainerPlanner<'a> {
-    pub(super) pod: &'a LocalPodWithAddress<'a>,
-    pub(super) all_pods: &'a [LocalPodWithAddress<'a>],
+pub(super) struct HelperPlanner<'a> {
+    pub(super) pod: &'a PlacedPod<'a>,
+    pub(super) all_pods: &'a [PlacedPod<'a>],
     pub(super) objects: &'a DesiredKubeObjects,
     pub(super) secrets: &'a KubeSecretsByName,
-    pub(super) addresses: &'a LocalPodAddressAllocator,
+    pub(super) addresses: &'a PodAddressAllocator,
     pub(super) directory: &'a Path,
 }
 
-impl LocalHelperContainerPlanner<'_> {
-    fn sidecar_address(&self, pod: &LocalPodWithAddress<'_>) -> Result<String> {
+impl HelperPlanner<'_> {
+    fn sidecar_address(&self, pod: &PlacedPod<'_>) -> Result<String> {
         Ok(SocketAddr::new(pod.ip, sidecar_port(self.addresses, pod)?).to_string())
     }
 
     /// Plans the local process for the container with this name, or returns `None` if the pod has
     /// no such container.
-    pub(super) fn plan(&self, name: &str) -> Result<Option<LocalHelperContainerSpec>> {
+    pub(super) fn plan(&self, name: &str) -> Result<Option<HelperContainerSpec>> {
         let spec = pod_spec(self.pod)?;
         let mut containers = spec
             .init_containers
@@ -79,9 +76,9 @@ impl LocalHelperContainerPlanner<'_> {
             .map(|mount| (mount.mount_path.clone(), pod_directory.join(&mount.name)))
             .collect();
         let variables = container.env.as_deref().unwrap_or_default();
-        let mut local = LocalHelperContainerSpec {
+        let mut local = HelperContainerSpec {
             env: environment(self.pod, variables, self.secrets),
-            ..LocalHelperContainerSpec::default()
+            ..HelperContainerSpec::default()
         };
 
         // The cluster's directory is `ROOT/NAMESPACE/NAME`, and all clusters share the buckets in
@@ -116,11 +113,7 @@ impl LocalHelperContainerPlanner<'_> {
 
     /// Gives the restore process the sidecar addresses of all group members but the first, and the
     /// files of its ConfigMap.
-    fn add_restore_inputs(
-        &self,
-        local: &mut LocalHelperContainerSpec,
-        spec: &PodSpec,
-    ) -> Result<()> {
+    fn add_restore_inputs(&self, local: &mut HelperContainerSpec, spec: &PodSpec) -> Result<()> {
         let group = self
             .all_pods
             .iter()

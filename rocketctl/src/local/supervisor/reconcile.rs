@@ -25,10 +25,10 @@ use operator_executor::{
 };
 use remoting::RemotingClient;
 
-use super::LocalClusterSupervisor;
+use super::Supervisor;
 use crate::local::plan::{self as local_plan, LocalPodProgramKind, LocalPodSpec};
 use crate::manifest::ClusterManifest;
-use crate::state::secrets::{self, KubeSecretsByName, LocalClusterCredentialPaths};
+use crate::state::secrets::{self, KubeSecretsByName, LocalCredentialPaths};
 use crate::state::{LocalClusterPhase, LocalPodPhase, LocalPodState};
 
 /// The time until the next reconcile, unless a pod changes first.
@@ -77,7 +77,7 @@ fn scale_in_problem(plan: &ReconcilePlan) -> Option<String> {
     Some(format!("{}: {remedy}", removal(group)))
 }
 
-impl LocalClusterSupervisor {
+impl Supervisor {
     /// Reconciles until the cluster matches the manifest, then applies its topics, consumer groups and
     /// users.
     pub(super) async fn apply(&mut self, manifest: &ClusterManifest) -> Result<()> {
@@ -241,11 +241,11 @@ impl LocalClusterSupervisor {
         let mut cluster = manifest.cluster.clone();
         cluster.security = effective_security(&cluster, observed);
         let path = &self.directory.path;
-        let users = manifest.topics_groups_and_users.users();
+        let users = manifest.metadata_objects.users();
         let now = jiff::Timestamp::now().as_second();
         let secrets = secrets::prepare(path, &cluster, &manifest.secrets, &users, now, true)?;
 
-        let access = LocalClusterCredentialPaths::new(path, &cluster.name, &cluster.security);
+        let access = LocalCredentialPaths::new(path, &cluster.name, &cluster.security);
         // Without `spec.security`, the credentials from the command line are used.
         let mut config = if access.is_open() {
             crate::client::client("")
@@ -464,7 +464,7 @@ impl LocalClusterSupervisor {
             Some(_) => {
                 let in_use = secrets::user_secret_names(
                     &manifest.cluster,
-                    &manifest.topics_groups_and_users.users(),
+                    &manifest.metadata_objects.users(),
                 );
                 let removed_users = secrets::removed_users(&self.directory.path, &in_use)?;
                 (&step.secrets, removed_users)
@@ -474,7 +474,7 @@ impl LocalClusterSupervisor {
 
         let name_servers = self.status_store.state().name_servers.join(";");
         let removed_names = removed_users.values().cloned().collect();
-        let metadata = &manifest.topics_groups_and_users;
+        let metadata = &manifest.metadata_objects;
         metadata
             .apply(&name_servers, secrets, &manifest.cluster, &removed_names)
             .await?;

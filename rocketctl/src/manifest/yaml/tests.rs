@@ -152,7 +152,7 @@ const SENT: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn a_value_is_what_kubectl_sends() {
+fn values_are_parsed_like_kubectl() {
     let mut wrong = Vec::new();
     for (written, sent) in SENT {
         let read = documents(&format!("v: {written}\n")).map(|mut d| d.remove(0)["v"].take());
@@ -176,7 +176,7 @@ fn a_value_is_what_kubectl_sends() {
 }
 
 #[test]
-fn documents_are_what_kubectl_sends() {
+fn documents_are_parsed_like_kubectl() {
     for (text, sent) in [
         ("a: 1\na: 2\n", json!([{"a": 2}])),
         (
@@ -230,7 +230,7 @@ fn documents_are_what_kubectl_sends() {
 }
 
 #[test]
-fn a_small_file_cannot_become_a_large_one() {
+fn alias_bombs_and_deep_nesting_are_rejected() {
     let mut text = "a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n".to_owned();
     for n in 1..12 {
         let again = vec![format!("*a{}", n - 1); 10].join(", ");

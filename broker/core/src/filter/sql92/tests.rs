@@ -27,7 +27,7 @@ fn result(expression: &str, message: &str) -> &'static str {
 /// Compares with results recorded from the filter of Apache RocketMQ 5.3.3. Each line has the
 /// result, the expression, and the properties of the message.
 #[test]
-fn results_are_those_of_upstream() {
+fn filter_results_match_upstream() {
     for line in include_str!("upstream.tsv").lines() {
         let mut fields = line.split('\t');
         let expected = match fields.next() {
@@ -44,7 +44,7 @@ fn results_are_those_of_upstream() {
 /// Covers the differences that docs/migration.md lists. In each of these cases, upstream either
 /// does not deliver the message or rejects the expression.
 #[test]
-fn what_upstream_never_delivers_is_delivered_when_the_expression_asks_for_it() {
+fn matching_messages_are_delivered_even_where_upstream_drops_them() {
     for (expression, message) in [
         ("ts > 1000", "ts=1766000000000"),
         ("ts > 1000", "ts=99999999999999999999"),
@@ -82,7 +82,7 @@ fn what_upstream_never_delivers_is_delivered_when_the_expression_asks_for_it() {
 }
 
 #[test]
-fn what_follows_a_whole_expression_is_ignored_and_can_be_told() {
+fn trailing_tokens_are_ignored_and_reported() {
     let expression = SqlExpression::parse("price > 5 + 100").unwrap();
     assert_eq!(expression.first_ignored_word(), Some("+"));
     assert!(expression.matches(&properties([("price", "6")])));
@@ -311,7 +311,7 @@ fn message() -> impl Strategy<Value = BTreeMap<&'static str, String>> {
 
 proptest! {
     #[test]
-    fn an_expression_is_what_its_parts_are(term in term(), message in message()) {
+    fn random_expressions_match_the_reference_evaluation(term in term(), message in message()) {
         let text = term.write();
         let expression = SqlExpression::parse(&text);
         prop_assert!(expression.is_ok(), "{text}: {expression:?}");
@@ -320,7 +320,7 @@ proptest! {
     }
 
     #[test]
-    fn any_text_is_an_expression_or_refused(
+    fn parsing_arbitrary_text_never_panics(
         words in prop::collection::vec(prop_oneof![
             prop::sample::select(vec![
                 "a", "NOT", "AND", "=", "<>", ">=", "(", ")", "IN", "'x'", "''", "5", "5.", "-", "--", "/*", "*/", "\n", "LIKE", "'%_'",

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use protocol::lite::parse_queue_name;
 use store::LightQueueMap;
 
-use super::{ConsumerGroupTopicOffsets, ConsumerGroupTopicOffsetsMutex, ConsumerOffsetManager};
+use super::{ConsumerOffsetManager, GroupTopicOffsets, OffsetCell};
 
 /// If there are more light queue offsets than this, and the state log has them, they are omitted
 /// from the JSON file and from the response to GET_ALL_CONSUMER_OFFSET (43). This is the number of
@@ -28,14 +28,14 @@ pub(super) type LightQueueOffsetsByGroup = HashMap<Box<str>, LightQueueMap<i64>>
 
 /// The `(group, light queue)` pairs that have a cell, and are waiting to become idle.
 #[derive(Debug, Default)]
-pub(super) struct LightQueueOffsetCompactionQueue {
+pub(super) struct CompactionQueue {
     new_keys: Vec<(Box<str>, Box<str>)>,
     keys_to_retry: VecDeque<(Box<str>, Box<str>)>,
 }
 
 /// Where the offsets of a group on a topic are stored.
-pub(super) enum FullOrCompactConsumerOffsets {
-    Cell(Arc<ConsumerGroupTopicOffsetsMutex>),
+pub(super) enum OffsetLocation {
+    Cell(Arc<OffsetCell>),
     /// There is no cell. Holds the idle offset of queue 0, if there is one.
     Idle(Option<i64>),
 }
@@ -78,7 +78,7 @@ fn count(table: &LightQueueOffsetsByGroup) -> usize {
     table.values().map(LightQueueMap::len).sum()
 }
 
-impl ConsumerGroupTopicOffsets {
+impl GroupTopicOffsets {
     /// The single offset that can replace this cell, or -1 if the cell is empty. Returns `None` if
     /// the cell has more state than an idle offset can represent.
     pub(super) fn as_idle(&self) -> Option<i64> {
@@ -98,13 +98,13 @@ impl ConsumerGroupTopicOffsets {
 impl ConsumerOffsetManager {
     /// Looks up the offsets of a group on a topic, without creating a cell.
     #[inline]
-    pub(super) fn place(&self, group: &str, topic: &str) -> FullOrCompactConsumerOffsets {
+    pub(super) fn place(&self, group: &str, topic: &str) -> OffsetLocation {
         let groups = self.offsets_by_group.read();
         match groups.get(group).and_then(|topics| topics.get(topic)) {
-            Some(cell) => FullOrCompactConsumerOffsets::Cell(Arc::clone(cell)),
+            Some(cell) => OffsetLocation::Cell(Arc::clone(cell)),
             None => {
                 let idle_offsets = self.compact_light_queue_offsets.read();
-                FullOrCompactConsumerOffsets::Idle(
+                OffsetLocation::Idle(
                     idle_offsets
                         .get(group)
                         .and_then(|queues| queues.get(topic))
@@ -116,8 +116,8 @@ impl ConsumerOffsetManager {
 
     /// Creates a cell, and moves the idle offset into it if there is one. The table of cells must
     /// be locked for writing.
-    pub(super) fn new_cell(&self, group: &str, topic: &str) -> Arc<ConsumerGroupTopicOffsetsMutex> {
-        let cell = ConsumerGroupTopicOffsetsMutex::default();
+    pub(super) fn new_cell(&self, group: &str, topic: &str) -> Arc<OffsetCell> {
+        let cell = OffsetCell::default();
         if store::is_light_queue(topic) {
             self.light_queue_compaction_queue
                 .lock()
@@ -143,10 +143,7 @@ impl ConsumerOffsetManager {
 
     /// Creates a cell for each idle offset whose queue and value `select` accepts. The cells cannot
     /// become idle again until the returned vector is dropped.
-    pub(super) fn activate(
-        &self,
-        select: impl Fn(&str, i64) -> bool,
-    ) -> Vec<Arc<ConsumerGroupTopicOffsetsMutex>> {
+    pub(super) fn activate(&self, select: impl Fn(&str, i64) -> bool) -> Vec<Arc<OffsetCell>> {
         let mut keys = Vec::new();
         for (group, queues) in self.compact_light_queue_offsets.read().iter() {
             queues.visit(|queue, offset| {
@@ -162,7 +159,7 @@ impl ConsumerOffsetManager {
     /// this, so it never runs while the state log reads or replaces all offsets.
     pub(crate) fn release_light_cells(&self) {
         let keys = {
-            let LightQueueOffsetCompactionQueue {
+            let CompactionQueue {
                 new_keys,
                 keys_to_retry,
             } = &mut *self.light_queue_compaction_queue.lock();
@@ -249,10 +246,7 @@ impl ConsumerOffsetManager {
     pub(crate) fn remove_lite_queues(&self, queues: &[&str]) {
         for group in &self.groups_on_parents_of(queues) {
             for queue in queues {
-                if matches!(
-                    self.place(group, queue),
-                    FullOrCompactConsumerOffsets::Idle(None)
-                ) {
+                if matches!(self.place(group, queue), OffsetLocation::Idle(None)) {
                     continue;
                 }
 

@@ -8,7 +8,7 @@ use config::broker::BrokerConfig;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
 use super::ConsumerOffsetManager;
-use super::light::FullOrCompactConsumerOffsets;
+use super::light::OffsetLocation;
 
 /// The number of `(group, topic)` pairs that have offsets. New pairs are counted immediately, and
 /// all other changes only by [`ConsumerOffsetManager::recount`].
@@ -71,7 +71,7 @@ impl ConsumerOffsetManager {
         };
 
         let location = self.place(group, topic);
-        let is_new = matches!(location, FullOrCompactConsumerOffsets::Idle(None));
+        let is_new = matches!(location, OffsetLocation::Idle(None));
         let is_retry = topic.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) == Some(group);
         if is_new && !is_retry && has_reached(count, limit) {
             return Err(TooManyConsumerOffsets { key, limit });

@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use serde::{Deserialize, Serialize};
 
 use super::light::{LightQueueOffsetsByGroup, remove_deleted, set_idle, take_idle};
-use super::{ConsumerGroupTopicOffsets, ConsumerOffsetManager};
+use super::{ConsumerOffsetManager, GroupTopicOffsets};
 use crate::metadata::merge::{self, NO_OFFSET};
 
 /// Offsets of one group on some queues of one topic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ConsumerOffsetStateLogRow {
+pub(crate) struct ConsumerOffsetRow {
     pub(crate) group: String,
     pub(crate) topic: String,
     /// Queue id and offset; `None` removes the offset.
@@ -50,7 +50,7 @@ pub(crate) struct StateLogOffsetTable {
 
 impl StateLogOffsetTable {
     /// Applies a row, replacing earlier offsets of the same queues.
-    pub(crate) fn push(&mut self, row: ConsumerOffsetStateLogRow) {
+    pub(crate) fn push(&mut self, row: ConsumerOffsetRow) {
         let mut regular_offsets = Vec::new();
         for (queue_id, offset) in row.queues {
             let is_reset_pending = row.reset_queue_ids.contains(&queue_id);
@@ -110,7 +110,7 @@ impl StateLogOffsetTable {
     }
 }
 
-impl ConsumerGroupTopicOffsets {
+impl GroupTopicOffsets {
     /// Applies an offset that the master has logged, unless an offset that was committed to this
     /// slave is newer.
     fn apply(&mut self, queue_id: i32, logged: StateLogConsumerOffset) {
@@ -144,8 +144,8 @@ impl ConsumerGroupTopicOffsets {
         (group, topic): (&str, &str),
         queue_ids: &[i32],
         per_row: usize,
-    ) -> Vec<ConsumerOffsetStateLogRow> {
-        let row = |ids: &[i32]| ConsumerOffsetStateLogRow {
+    ) -> Vec<ConsumerOffsetRow> {
+        let row = |ids: &[i32]| ConsumerOffsetRow {
             group: group.to_owned(),
             topic: topic.to_owned(),
             queues: ids
@@ -190,7 +190,7 @@ impl ConsumerOffsetManager {
     pub(super) fn mark_unlogged(
         &self,
         (group, topic): (&str, &str),
-        offsets: &mut ConsumerGroupTopicOffsets,
+        offsets: &mut GroupTopicOffsets,
         queue_id: i32,
     ) {
         if self.is_replica() {
@@ -225,7 +225,7 @@ impl ConsumerOffsetManager {
 
         for (group, topics) in self.offsets_by_group.read().iter() {
             for (topic, cell) in topics {
-                let ConsumerGroupTopicOffsets {
+                let GroupTopicOffsets {
                     master_offsets_at_slave_commit: slave_commit_bases,
                     committed,
                     ..
@@ -258,7 +258,7 @@ impl ConsumerOffsetManager {
     }
 
     /// Takes the rows for the offsets that have changed since the last call.
-    pub(crate) fn take_unlogged(&self, queues_per_row: usize) -> Vec<ConsumerOffsetStateLogRow> {
+    pub(crate) fn take_unlogged(&self, queues_per_row: usize) -> Vec<ConsumerOffsetRow> {
         let keys = std::mem::take(&mut *self.group_topics_pending_state_log.lock());
         let mut rows = Vec::with_capacity(keys.len());
         for (group, topic) in &keys {
@@ -273,7 +273,7 @@ impl ConsumerOffsetManager {
     }
 
     /// Undoes [`Self::take_unlogged`] after the state log has rejected the rows.
-    pub(crate) fn restore_unlogged(&self, rows: &[ConsumerOffsetStateLogRow]) {
+    pub(crate) fn restore_unlogged(&self, rows: &[ConsumerOffsetRow]) {
         for row in rows {
             if let Some(cell) = self.cell(&row.group, &row.topic) {
                 let mut offsets = cell.offsets.lock();
@@ -286,7 +286,7 @@ impl ConsumerOffsetManager {
 
     /// The rows for all offsets except the [idle](Self::visit_idle) ones, sorted by group and
     /// topic.
-    pub(crate) fn rows(&self, queues_per_row: usize) -> Vec<ConsumerOffsetStateLogRow> {
+    pub(crate) fn rows(&self, queues_per_row: usize) -> Vec<ConsumerOffsetRow> {
         let mut rows = Vec::new();
         for (group, topics) in self.offsets_by_group.read().iter() {
             for (topic, cell) in topics {

@@ -33,16 +33,15 @@ use runtime::sync::{Mutex, RwLock};
 use store::{Clock, LIGHT_QUEUE_PREFIX};
 
 use self::light::{
-    FullOrCompactConsumerOffsets, LightQueueOffsetCompactionQueue, LightQueueOffsetsByGroup,
-    is_lite_queue_of, set_idle,
+    CompactionQueue, LightQueueOffsetsByGroup, OffsetLocation, is_lite_queue_of, set_idle,
 };
 use self::limit::ConsumerOffsetCounts;
 pub use self::limit::TooManyConsumerOffsets;
-pub(crate) use self::logged::{ConsumerOffsetStateLogRow, StateLogOffsetTable};
+pub(crate) use self::logged::{ConsumerOffsetRow, StateLogOffsetTable};
 use crate::config_file;
 use crate::config_file::ConfigFileWriter;
 use crate::metadata::merge;
-use crate::metadata::merge::{ConsumerOffsetsByTopicAtGroup, NO_OFFSET};
+use crate::metadata::merge::{ConsumerOffsetTable, NO_OFFSET};
 
 /// As upstream's `consumerOffsetUpdateVersionStep`: the data version changes after this many
 /// commits.
@@ -56,17 +55,17 @@ pub type ConsumerOffsetsByQueue = BTreeMap<i32, i64>;
 
 static NO_OFFSETS: ConsumerOffsetsByQueue = ConsumerOffsetsByQueue::new();
 
-type ConsumerOffsetsByTopic = HashMap<Box<str>, Arc<ConsumerGroupTopicOffsetsMutex>>;
+type ConsumerOffsetsByTopic = HashMap<Box<str>, Arc<OffsetCell>>;
 
 /// A cell: the offsets of one group on one topic. A request finds the cell with two lookups, and
 /// then changes it under the cell's own lock.
 #[derive(Debug, Default)]
-struct ConsumerGroupTopicOffsetsMutex {
-    offsets: Mutex<ConsumerGroupTopicOffsets>,
+struct OffsetCell {
+    offsets: Mutex<GroupTopicOffsets>,
 }
 
 #[derive(Debug, Default, Clone)]
-struct ConsumerGroupTopicOffsets {
+struct GroupTopicOffsets {
     committed: ConsumerOffsetsByQueue,
     pulled: ConsumerOffsetsByQueue,
     pending_resets: ConsumerOffsetsByQueue,
@@ -101,7 +100,7 @@ pub struct ConsumerOffsetManager {
     /// The offsets of light queues that have no cell (see [`light`]). Locked after
     /// [`Self::offsets_by_group`].
     compact_light_queue_offsets: RwLock<LightQueueOffsetsByGroup>,
-    light_queue_compaction_queue: Mutex<LightQueueOffsetCompactionQueue>,
+    light_queue_compaction_queue: Mutex<CompactionQueue>,
     /// Whether the state log has all offsets; see [`Self::set_logged`].
     uses_state_log: AtomicBool,
     /// Whether the file must contain all light queue offsets; see [`Self::export_light_offsets`].
@@ -115,7 +114,7 @@ pub struct ConsumerOffsetManager {
     /// Whether this table is a copy of a master's. If so, commits to this broker are tracked until
     /// the master has them.
     is_replica: AtomicBool,
-    /// False if [`ConsumerGroupTopicOffsets::master_offsets_at_slave_commit`] is empty in all
+    /// False if [`GroupTopicOffsets::master_offsets_at_slave_commit`] is empty in all
     /// cells.
     may_have_slave_commits: AtomicBool,
     /// See [`Self::slave_commits_checked_offset`].
@@ -123,7 +122,7 @@ pub struct ConsumerOffsetManager {
     /// The queues whose end [`Self::correct`] is still waiting for, and the offsets that may be
     /// past that end, by topic.
     offsets_to_clamp_by_topic: Mutex<HashMap<Box<str>, ConsumerOffsetsToClamp>>,
-    /// The `(group, topic)` pairs whose [`ConsumerGroupTopicOffsets::queue_ids_pending_state_log`]
+    /// The `(group, topic)` pairs whose [`GroupTopicOffsets::queue_ids_pending_state_log`]
     /// is not empty. Locked after a cell.
     group_topics_pending_state_log: Mutex<Vec<(Box<str>, Box<str>)>>,
     /// See [`Self::state_log_offset`].
@@ -138,16 +137,16 @@ struct ConsumerOffsetsToClamp {
     /// The highest offset of any group in each queue, at the time when the queue's end was
     /// requested. Later commits come from consumers that have read from this broker's log.
     max_offset_by_queue: BTreeMap<i32, i64>,
-    groups: Vec<(Box<str>, Arc<ConsumerGroupTopicOffsetsMutex>)>,
+    groups: Vec<(Box<str>, Arc<OffsetCell>)>,
 }
 
 /// A copy of the offsets, arranged as the tables of the JSON format.
 #[derive(Default)]
 struct ExportedTables {
     /// The contents of `offsetTable`.
-    offsets: ConsumerOffsetsByTopicAtGroup,
+    offsets: ConsumerOffsetTable,
     /// The contents of `slaveCommitTable`.
-    slave_commits: ConsumerOffsetsByTopicAtGroup,
+    slave_commits: ConsumerOffsetTable,
     /// The contents of `lmqOffsetTable`.
     lmq_offsets: BTreeMap<String, i64>,
     /// The contents of `groupTopicMap`.
@@ -165,7 +164,7 @@ pub enum OffsetCommitOutcome {
 /// The names of a group's topics whose offsets satisfy `predicate`, excluding lite queues.
 fn topics_where(
     topics: Option<&ConsumerOffsetsByTopic>,
-    predicate: impl Fn(&ConsumerGroupTopicOffsets) -> bool,
+    predicate: impl Fn(&GroupTopicOffsets) -> bool,
 ) -> BTreeSet<String> {
     topics
         .into_iter()
@@ -285,10 +284,10 @@ impl ConsumerOffsetManager {
                 continue;
             };
 
-            let offsets = ConsumerGroupTopicOffsets {
+            let offsets = GroupTopicOffsets {
                 committed,
                 master_offsets_at_slave_commit: slave_commits.remove(&key).unwrap_or_default(),
-                ..ConsumerGroupTopicOffsets::default()
+                ..GroupTopicOffsets::default()
             };
             match offsets.as_idle() {
                 Some(offset)
@@ -340,7 +339,7 @@ impl ConsumerOffsetManager {
     fn set(
         &self,
         key: (&str, &str),
-        offsets: &mut ConsumerGroupTopicOffsets,
+        offsets: &mut GroupTopicOffsets,
         queue_id: i32,
         offset: i64,
     ) -> Option<i64> {
@@ -362,7 +361,7 @@ impl ConsumerOffsetManager {
     fn end_reset(
         &self,
         key: (&str, &str),
-        offsets: &mut ConsumerGroupTopicOffsets,
+        offsets: &mut GroupTopicOffsets,
         queue_id: i32,
     ) -> Option<i64> {
         let target = offsets.pending_resets.remove(&queue_id)?;
@@ -375,7 +374,7 @@ impl ConsumerOffsetManager {
     /// to which groups have pulled from this slave are kept.
     pub fn sync_from_master(
         &self,
-        previous_master: Option<&ConsumerOffsetsByTopicAtGroup>,
+        previous_master: Option<&ConsumerOffsetTable>,
         master: &ConsumerOffsetSerializeWrapper,
     ) {
         // The merge works on cells, so every offset of either table needs one.
@@ -399,7 +398,7 @@ impl ConsumerOffsetManager {
                 // end.
                 offsets.pending_resets.clear();
 
-                let ConsumerGroupTopicOffsets {
+                let GroupTopicOffsets {
                     committed,
                     master_offsets_at_slave_commit: slave_commit_bases,
                     ..
@@ -437,9 +436,7 @@ impl ConsumerOffsetManager {
             let Some(topics) = groups.get_mut(&group) else {
                 continue;
             };
-            let is_empty = |cell: &Arc<ConsumerGroupTopicOffsetsMutex>| {
-                cell.offsets.lock().committed.is_empty()
-            };
+            let is_empty = |cell: &Arc<OffsetCell>| cell.offsets.lock().committed.is_empty();
             if topics.get(&topic).is_some_and(is_empty) {
                 topics.remove(&topic);
             }
@@ -488,7 +485,7 @@ impl ConsumerOffsetManager {
 
         // Merge into a copy of the table.
         let mut version = self.data_version.lock();
-        let mut table = ConsumerOffsetsByTopicAtGroup::new();
+        let mut table = ConsumerOffsetTable::new();
         for (group, topics) in self.offsets_by_group.read().iter() {
             for (topic, cell) in topics {
                 let committed = cell.offsets.lock().committed.clone();
@@ -698,11 +695,9 @@ impl ConsumerOffsetManager {
     /// The committed offset; `None` if the group has never committed one for this queue.
     pub fn query(&self, group: &str, topic: &str, queue_id: i32) -> Option<i64> {
         let offset = match self.place(group, topic) {
-            FullOrCompactConsumerOffsets::Cell(cell) => {
-                *cell.offsets.lock().committed.get(&queue_id)?
-            }
-            FullOrCompactConsumerOffsets::Idle(offset) if queue_id == 0 => offset?,
-            FullOrCompactConsumerOffsets::Idle(_) => return None,
+            OffsetLocation::Cell(cell) => *cell.offsets.lock().committed.get(&queue_id)?,
+            OffsetLocation::Idle(offset) if queue_id == 0 => offset?,
+            OffsetLocation::Idle(_) => return None,
         };
         (offset >= 0).then_some(offset)
     }
@@ -711,9 +706,9 @@ impl ConsumerOffsetManager {
     /// reset is consumed by this call.
     pub fn position(&self, group: &str, topic: &str, queue_id: i32) -> (Option<i64>, Option<i64>) {
         let cell = match self.place(group, topic) {
-            FullOrCompactConsumerOffsets::Cell(cell) => cell,
-            FullOrCompactConsumerOffsets::Idle(offset) if queue_id == 0 => return (None, offset),
-            FullOrCompactConsumerOffsets::Idle(_) => return (None, None),
+            OffsetLocation::Cell(cell) => cell,
+            OffsetLocation::Idle(offset) if queue_id == 0 => return (None, offset),
+            OffsetLocation::Idle(_) => return (None, None),
         };
         let mut offsets = cell.offsets.lock();
         let reset = self.end_reset((group, topic), &mut offsets, queue_id);
@@ -779,8 +774,8 @@ impl ConsumerOffsetManager {
     /// All committed offsets of a group on a topic.
     pub fn offsets(&self, group: &str, topic: &str) -> Option<ConsumerOffsetsByQueue> {
         let offsets = match self.place(group, topic) {
-            FullOrCompactConsumerOffsets::Cell(cell) => cell.offsets.lock().committed.clone(),
-            FullOrCompactConsumerOffsets::Idle(offset) => [(0, offset?)].into(),
+            OffsetLocation::Cell(cell) => cell.offsets.lock().committed.clone(),
+            OffsetLocation::Idle(offset) => [(0, offset?)].into(),
         };
         (!offsets.is_empty()).then_some(offsets)
     }
@@ -988,7 +983,7 @@ impl ConsumerOffsetManager {
     fn export_tables(&self, after: &str, has_lmq_table: bool) -> ExportedTables {
         let omits_light_offsets = self.omits_light_offsets();
         let mut tables = ExportedTables::default();
-        let mut add = |group: &str, topic: &str, offsets: &ConsumerGroupTopicOffsets| {
+        let mut add = |group: &str, topic: &str, offsets: &GroupTopicOffsets| {
             let key = key_of(topic, group);
             let slave_commits = &offsets.master_offsets_at_slave_commit;
             let is_omitted =
@@ -1023,9 +1018,9 @@ impl ConsumerOffsetManager {
         if !omits_light_offsets {
             for (group, queues) in self.compact_light_queue_offsets.read().iter() {
                 queues.visit(|queue, offset| {
-                    let offsets = ConsumerGroupTopicOffsets {
+                    let offsets = GroupTopicOffsets {
                         committed: [(0, *offset)].into(),
-                        ..ConsumerGroupTopicOffsets::default()
+                        ..GroupTopicOffsets::default()
                     };
                     add(group, queue, &offsets);
                 });
@@ -1051,11 +1046,11 @@ impl ConsumerOffsetManager {
         self.file_bytes.load(Ordering::Relaxed)
     }
 
-    fn cell(&self, group: &str, topic: &str) -> Option<Arc<ConsumerGroupTopicOffsetsMutex>> {
+    fn cell(&self, group: &str, topic: &str) -> Option<Arc<OffsetCell>> {
         self.offsets_by_group.read().get(group)?.get(topic).cloned()
     }
 
-    fn cell_or_insert(&self, group: &str, topic: &str) -> Arc<ConsumerGroupTopicOffsetsMutex> {
+    fn cell_or_insert(&self, group: &str, topic: &str) -> Arc<OffsetCell> {
         if let Some(cell) = self.cell(group, topic) {
             return cell;
         }
@@ -1115,7 +1110,7 @@ fn key_of(topic: &str, group: &str) -> String {
 /// remain, returns the last key that was written.
 fn push_offset_table(
     out: &mut String,
-    table: &ConsumerOffsetsByTopicAtGroup,
+    table: &ConsumerOffsetTable,
     max_bytes: usize,
 ) -> Option<String> {
     let mut last_key = None;
@@ -1165,7 +1160,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_committed_is_answered_and_survives_a_restart() {
+    fn committed_offsets_are_returned_and_survive_a_restart() {
         let (directory, manager) = manager();
         assert_eq!(manager.query("G", "T", 0), None);
         assert_eq!(manager.commit("G", "T", 0, 5), OffsetCommitOutcome::Stored);
@@ -1197,7 +1192,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_slave_kept_comes_back_and_what_is_newer_here_stays() {
+    fn recovery_from_a_slave_restores_its_offsets_and_keeps_newer_ones() {
         let (_directory, manager) = manager();
         manager.commit("G", "T", 0, 5);
         manager.commit("G", "T", 1, 7);
@@ -1216,7 +1211,7 @@ mod tests {
     }
 
     #[test]
-    fn offsets_beyond_the_end_of_their_queues_are_taken_back_once() {
+    fn offsets_past_the_end_of_their_queues_are_clamped_once() {
         let (_directory, manager) = manager();
         for (group, topic, queue, offset) in [
             ("G", "T", 0, 100),
@@ -1263,7 +1258,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shape_is_that_of_5_3_3_with_bare_integer_keys() {
+    fn the_json_format_matches_5_3_3_with_unquoted_integer_keys() {
         let (_directory, manager) = manager();
         manager.commit("G", "T", 0, 5);
         manager.commit("G", "T", 1, 7);
@@ -1276,7 +1271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slave_tells_with_each_part_what_was_committed_to_it() {
+    fn a_slave_reports_its_commits_in_each_page() {
         let (_directory, manager) = manager();
         manager.commit("G", "A", 0, 5);
         manager.set_role(false);
@@ -1312,7 +1307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_is_given_once_and_holds_off_commits_until_then() {
+    fn a_reset_is_delivered_once_and_commits_are_ignored_until_then() {
         let (_directory, manager) = manager();
         manager.commit("G", "T", 0, 50);
         manager.assign_reset("G", "T", 0, 3);
@@ -1327,7 +1322,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_and_cloning() {
+    fn offsets_can_be_removed_and_cloned() {
         let (_directory, manager) = manager();
         manager.commit("G", "T", 0, 5);
         manager.clone_offset("G", "H", "T");

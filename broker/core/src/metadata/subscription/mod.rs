@@ -12,9 +12,7 @@ use store::{Clock, PutError};
 
 use crate::config_file;
 use crate::config_file::ConfigFileWriter;
-use crate::metadata::changes::{
-    MetadataChange, SubscriptionGroupStateLogRow, UnloggedMetadataChanges,
-};
+use crate::metadata::changes::{MetadataChange, SubscriptionGroupRow, UnloggedMetadataChanges};
 use crate::quota::{QuotaLimiter, QuotaScope};
 
 /// Groups that exist on every broker (upstream `SubscriptionGroupManager.init`).
@@ -196,10 +194,7 @@ impl SubscriptionGroupManager {
     }
 
     /// Applies changes from the state log, by group name. `None` deletes the group.
-    pub(crate) fn apply_logged(
-        &self,
-        changes: BTreeMap<String, Option<SubscriptionGroupStateLogRow>>,
-    ) {
+    pub(crate) fn apply_logged(&self, changes: BTreeMap<String, Option<SubscriptionGroupRow>>) {
         if changes.is_empty() {
             return;
         }
@@ -217,7 +212,7 @@ impl SubscriptionGroupManager {
     }
 
     /// Replaces the tables. Missing system groups are added.
-    pub(crate) fn replace(&self, rows: Vec<SubscriptionGroupStateLogRow>) {
+    pub(crate) fn replace(&self, rows: Vec<SubscriptionGroupRow>) {
         let mut inner = self.inner.write();
         let mut tables = SubscriptionGroupTables {
             data_version: inner.data_version,
@@ -231,7 +226,7 @@ impl SubscriptionGroupManager {
 
     /// The state log rows of all groups, sorted by name. System groups with default settings are
     /// omitted, because each broker creates them itself.
-    pub fn rows(&self) -> Vec<SubscriptionGroupStateLogRow> {
+    pub fn rows(&self) -> Vec<SubscriptionGroupRow> {
         let inner = self.inner.read();
         let mut rows: Vec<_> = inner
             .groups
@@ -409,15 +404,15 @@ impl SubscriptionGroupTables {
         }
     }
 
-    fn row(&self, config: &SubscriptionGroupConfig) -> SubscriptionGroupStateLogRow {
+    fn row(&self, config: &SubscriptionGroupConfig) -> SubscriptionGroupRow {
         let forbidden = self.forbidden_bits_by_group_topic.get(&config.group_name);
-        SubscriptionGroupStateLogRow {
+        SubscriptionGroupRow {
             config: config.clone(),
             forbidden: forbidden.cloned().unwrap_or_default(),
         }
     }
 
-    fn put(&mut self, group: &SubscriptionGroupStateLogRow) {
+    fn put(&mut self, group: &SubscriptionGroupRow) {
         let name = &group.config.group_name;
         let config = Arc::new(group.config.clone());
         self.groups.insert(name.clone(), config);
@@ -465,7 +460,7 @@ impl From<SubscriptionGroupWrapper> for SubscriptionGroupTables {
 }
 
 /// Whether this is a system group with its default settings.
-fn is_default_system_group(row: &SubscriptionGroupStateLogRow) -> bool {
+fn is_default_system_group(row: &SubscriptionGroupRow) -> bool {
     let name = row.config.group_name.as_str();
     SYSTEM_GROUPS.contains(&name)
         && row.forbidden.is_empty()
@@ -552,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_4_9_is_read_with_defaults_for_what_it_lacks() {
+    fn a_4_9_file_is_read_with_defaults_for_missing_fields() {
         let directory = tempfile::tempdir().unwrap();
         let text = "{\n\t\"dataVersion\":{\n\t\t\"counter\":3,\n\t\t\"timestamp\":1700000000000\n\t},\n\t\"subscriptionGroupTable\":{\n\t\t\"G\":{\n\t\t\t\"brokerId\":0,\n\t\t\t\"consumeBroadcastEnable\":false,\n\t\t\t\"consumeEnable\":true,\n\t\t\t\"consumeFromMinEnable\":false,\n\t\t\t\"groupName\":\"G\",\n\t\t\t\"notifyConsumerIdsChangedEnable\":true,\n\t\t\t\"retryMaxTimes\":5,\n\t\t\t\"retryQueueNums\":2,\n\t\t\t\"whichBrokerWhenConsumeSlowly\":1\n\t\t}\n\t}\n}";
         std::fs::write(directory.path().join("subscriptionGroup.json"), text).unwrap();

@@ -28,7 +28,7 @@ use runtime::sync::{Mutex, RwLock};
 use store::{Clock, ConsumeQueue, MessageStore, PutError};
 
 pub use self::name::{InvalidTopicName, MAX_RETRY_TOPIC_BYTES, MAX_TOPIC_BYTES, validate_name};
-use self::placement::{OrderTopicLayoutPeerSyncTracker, OrderTopicQueueLayout};
+use self::placement::{LayoutSyncTracker, OrderTopicQueueLayout};
 pub use self::table::TopicTable;
 use self::table::{TopicsByName, TopicsJsonFile};
 use crate::config_file;
@@ -329,7 +329,7 @@ pub struct TopicConfigManager {
     registrar: NamesrvRegistrar,
     changes_pending_state_log: Arc<UnloggedMetadataChanges>,
     /// Tracks the sync rounds that keep each [`OrderTopicQueueLayout`] up to date.
-    pub order_layout_sync_tracker: OrderTopicLayoutPeerSyncTracker,
+    pub order_layout_sync_tracker: LayoutSyncTracker,
 }
 
 impl TopicConfigManager {
@@ -389,7 +389,7 @@ impl TopicConfigManager {
             clock,
             registrar,
             changes_pending_state_log: unlogged,
-            order_layout_sync_tracker: OrderTopicLayoutPeerSyncTracker::default(),
+            order_layout_sync_tracker: LayoutSyncTracker::default(),
         })
     }
 
@@ -1028,7 +1028,7 @@ mod tests {
         directory: tempfile::TempDir,
         config_writer: Arc<ConfigFileWriter>,
         // Keeps the registrar's channel open.
-        _pending: crate::node::registrar::NamesrvRegistrationWorkerInputs,
+        _pending: crate::node::registrar::RegistrarInputs,
         registrar: NamesrvRegistrar,
         config: BrokerConfig,
     }
@@ -1133,7 +1133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_send_creates_after_its_template() {
+    fn a_send_creates_its_topic_from_the_template() {
         let fixture = TopicManagerFixture::new();
         let topics = fixture.load();
         let before = *topics.table().version();

@@ -101,14 +101,14 @@ impl Topic {
 
 /// Requests and counts the sync rounds. Rounds run one after another, and are numbered from 1.
 #[derive(Default)]
-pub struct OrderTopicLayoutPeerSyncTracker {
+pub struct LayoutSyncTracker {
     round_requested: Notify,
     must_notify_other_masters: AtomicBool,
     last_started_round: AtomicU64,
     last_finished_round: watch::Sender<u64>,
 }
 
-impl OrderTopicLayoutPeerSyncTracker {
+impl LayoutSyncTracker {
     /// Requests a round that begins after this call, and returns its number.
     pub fn request(&self) -> u64 {
         let number = self.last_started_round.load(Ordering::SeqCst) + 1;
@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_topics_without_earlier_message_groups_are_placed_unasked() {
+    fn only_topics_without_earlier_message_groups_are_placed_by_default() {
         let topic = |kind: &str| {
             let mut config = TopicConfig::new("t", 4, 6);
             config.attributes.insert("message.type".into(), kind.into());

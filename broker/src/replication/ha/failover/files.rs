@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use broker_core::node::settings::BrokerSettings;
 use controller::epochs::MasterEpochHistory;
-use controller::member::{ReplicaFailoverStateMachine, ReplicaLocalPersistentState};
+use controller::member::{PersistentReplicaState, ReplicaStateMachine};
 use protocol::controller::ReplicaId;
 use store::{LastShutdown, MessageStore};
 
@@ -24,14 +24,14 @@ const BLOCK_BYTES: usize = 4 << 10;
 
 /// The content of a member's [`ReplicaStateFiles`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct PersistedReplicaIdEpochsAndState {
+pub(super) struct PersistedMemberState {
     pub(super) id: ReplicaId,
     pub(super) epochs: MasterEpochHistory,
-    pub(super) state: ReplicaLocalPersistentState,
+    pub(super) state: PersistentReplicaState,
 }
 
-impl PersistedReplicaIdEpochsAndState {
-    pub(super) fn of(member: &ReplicaFailoverStateMachine) -> Self {
+impl PersistedMemberState {
+    pub(super) fn of(member: &ReplicaStateMachine) -> Self {
         Self {
             id: member.id(),
             epochs: member.epochs().clone(),
@@ -48,7 +48,7 @@ pub(crate) struct ReplicaStateFiles {
     state_path: PathBuf,
     /// `cluster#name#`, with which `brokerIdentity` begins.
     cluster_and_broker_name_prefix: String,
-    saved: PersistedReplicaIdEpochsAndState,
+    saved: PersistedMemberState,
 }
 
 impl ReplicaStateFiles {
@@ -66,7 +66,7 @@ impl ReplicaStateFiles {
                 "{}#{}#",
                 config.broker_cluster_name, config.broker_name
             ),
-            saved: PersistedReplicaIdEpochsAndState::default(),
+            saved: PersistedMemberState::default(),
         }
     }
 
@@ -86,7 +86,7 @@ impl ReplicaStateFiles {
         }
 
         let distrust = || {
-            let mut state: ReplicaLocalPersistentState =
+            let mut state: PersistentReplicaState =
                 read(&self.state_path, |t| serde_json::from_str(t))?;
             state.is_trusted = false;
             write(&self.state_path, &serde_json::to_vec(&state)?)
@@ -96,10 +96,7 @@ impl ReplicaStateFiles {
     }
 
     /// Reads the files. Content that does not apply to the current log is reset, and saved again.
-    pub(super) fn load(
-        &mut self,
-        store: &MessageStore,
-    ) -> io::Result<PersistedReplicaIdEpochsAndState> {
+    pub(super) fn load(&mut self, store: &MessageStore) -> io::Result<PersistedMemberState> {
         let parse_id = |text: &str| {
             text.trim()
                 .strip_prefix(&self.cluster_and_broker_name_prefix)
@@ -111,7 +108,7 @@ impl ReplicaStateFiles {
                     )
                 })
         };
-        self.saved = PersistedReplicaIdEpochsAndState {
+        self.saved = PersistedMemberState {
             id: read(&self.identity_path, parse_id)?,
             epochs: self.read_epochs()?,
             state: read(&self.state_path, |text| serde_json::from_str(text))?,
@@ -154,7 +151,7 @@ impl ReplicaStateFiles {
         self.epochs_path.with_added_extension("bak")
     }
 
-    pub(super) fn is_saved(&self, content: &PersistedReplicaIdEpochsAndState) -> bool {
+    pub(super) fn is_saved(&self, content: &PersistedMemberState) -> bool {
         self.saved == *content
     }
 
@@ -163,7 +160,7 @@ impl ReplicaStateFiles {
     }
 
     /// Writes and syncs the files that have changed.
-    pub(super) fn save(&mut self, content: &PersistedReplicaIdEpochsAndState) -> io::Result<()> {
+    pub(super) fn save(&mut self, content: &PersistedMemberState) -> io::Result<()> {
         if content.id != self.saved.id {
             let identity = format!("{}{}", self.cluster_and_broker_name_prefix, content.id);
             write(&self.identity_path, identity.as_bytes())?;
@@ -287,14 +284,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backup_of_the_epochs_that_cannot_be_read_does_not_count_as_empty() {
+    fn an_unreadable_backup_of_the_epochs_is_not_treated_as_empty() {
         let directory = tempfile::tempdir().unwrap();
         let files = ReplicaStateFiles {
             identity_path: PathBuf::new(),
             epochs_path: directory.path().join("epochs"),
             state_path: PathBuf::new(),
             cluster_and_broker_name_prefix: String::new(),
-            saved: PersistedReplicaIdEpochsAndState::default(),
+            saved: PersistedMemberState::default(),
         };
         assert_eq!(files.read_epochs().unwrap().highest(), 0);
         fs::create_dir(files.epochs_backup()).unwrap();

@@ -14,7 +14,7 @@ use protocol::{RemotingCommand, request_code, response_code};
 use remoting::{InvokeError, LogThrottle};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::ControllerModeFailoverService;
+use super::FailoverService;
 use crate::replication::log_health::{CommitLogHealthMonitor, CommitLogHealthSample};
 
 /// Shorter outages of the controller are not logged: the name servers elect their leader in less
@@ -52,7 +52,7 @@ struct HeartbeatRelayRoute {
 }
 
 /// Sends heartbeats until the broker stops: periodically, and at once when one is requested.
-pub(super) async fn run(failover: &ControllerModeFailoverService) {
+pub(super) async fn run(failover: &FailoverService) {
     let broker = &failover.broker;
     let store = &broker.store;
     let clock = &broker.node.clock;
@@ -127,7 +127,7 @@ fn is_shutting_down(broker: &BrokerState) -> bool {
 
 /// While the controller does not respond, asks the other members whether the controller has elected
 /// a master.
-pub(super) async fn ask_peers(failover: &ControllerModeFailoverService) {
+pub(super) async fn ask_peers(failover: &FailoverService) {
     let admin = AdminClient::new(failover.client.clone(), "").with_timeout(PEER_TIMEOUT);
     loop {
         sleep(PEER_INTERVAL).await;
@@ -155,7 +155,7 @@ pub(super) async fn ask_peers(failover: &ControllerModeFailoverService) {
 /// last known leader. If a follower names a leader that does not respond, that follower forwards
 /// the heartbeat.
 async fn send(
-    failover: &ControllerModeFailoverService,
+    failover: &FailoverService,
     route: &mut ControllerLeaderRoute,
     report: &ReplicaHeartbeat,
 ) -> Result<ReplicaHeartbeatResponse, ControllerHeartbeatError> {
@@ -216,7 +216,7 @@ async fn send(
 /// Sends a heartbeat through the route's forwarder. Returns `None`, and forgets the forwarder, if
 /// there is none or the leader does not respond through it.
 async fn forward(
-    failover: &ControllerModeFailoverService,
+    failover: &FailoverService,
     route: &mut ControllerLeaderRoute,
     request: &RemotingCommand,
 ) -> Option<Result<ReplicaHeartbeatResponse, ControllerHeartbeatError>> {
@@ -232,7 +232,7 @@ async fn forward(
 }
 
 async fn invoke(
-    failover: &ControllerModeFailoverService,
+    failover: &FailoverService,
     address: &str,
     request: RemotingCommand,
 ) -> Result<RemotingCommand, InvokeError> {

@@ -17,12 +17,10 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::leadership::Leadership;
 use broker_core::node::role::{MasterAddress, ReplicaRole};
-use broker_core::replication::election::{
-    FailoverAndHeartbeatState, is_synchronous, required_replicas,
-};
+use broker_core::replication::election::{ControllerModeState, is_synchronous, required_replicas};
 use controller::HEARTBEAT_INTERVAL;
-use controller::in_sync::{MasterAckAndReadLimits, SyncStateSetTracker};
-use controller::member::{AssignedReplicaRole, ReplicaFailoverStateMachine};
+use controller::in_sync::{MasterWatermarks, SyncStateSetTracker};
+use controller::member::{AssignedReplicaRole, ReplicaStateMachine};
 use protocol::controller::{ReplicaActivityInEpoch, ReplicaAddresses, ReplicaHeartbeat};
 use remoting::{LogThrottle, RemotingClient};
 use runtime::descriptors::retry_on_shortage;
@@ -31,28 +29,28 @@ use runtime::task::spawn_blocking;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
-use self::files::PersistedReplicaIdEpochsAndState;
+use self::files::PersistedMemberState;
 pub(crate) use self::files::ReplicaStateFiles;
 
 /// Runs the heartbeats and the persistence of one member of a group in controller mode.
-pub(crate) struct ControllerModeFailoverService {
+pub(crate) struct FailoverService {
     broker: Arc<BrokerState>,
-    replica_state: Arc<FailoverAndHeartbeatState>,
+    replica_state: Arc<ControllerModeState>,
     controller_addresses: Vec<String>,
     client: RemotingClient,
     /// The member's state files. The lock is held during I/O, so only threads that may block wait
     /// for it.
     files: Arc<Mutex<ReplicaStateFiles>>,
-    /// The last published [`ReplicaFailoverStateMachine::assignment`].
+    /// The last published [`ReplicaStateMachine::assignment`].
     pub(super) assignment: watch::Sender<AssignedReplicaRole>,
     /// Notified after each [`Self::refresh`], which follows heartbeats and slave reports.
-    pub(super) heartbeat_or_report_handled: Notify,
+    pub(super) state_refreshed: Notify,
     /// Set while this member is unfit to lead and the controller has not named a successor.
     is_unfit_without_successor: AtomicBool,
     heartbeat_requested: Notify,
 }
 
-impl ControllerModeFailoverService {
+impl FailoverService {
     /// Reads the member's files and closes the log for appends. Returns `None` for a broker with a
     /// fixed role, whose files from controller mode it removes.
     pub(crate) fn prepare(broker: &Arc<BrokerState>) -> io::Result<Option<Self>> {
@@ -84,11 +82,10 @@ impl ControllerModeFailoverService {
             ..ReplicaHeartbeat::default()
         };
 
-        let member =
-            ReplicaFailoverStateMachine::new(identity, saved_state.state, saved_state.epochs);
+        let member = ReplicaStateMachine::new(identity, saved_state.state, saved_state.epochs);
         let replica_state = broker
             .controller_mode_state
-            .get_or_init(|| Arc::new(FailoverAndHeartbeatState::new(member)));
+            .get_or_init(|| Arc::new(ControllerModeState::new(member)));
         Ok(Some(Self {
             broker: Arc::clone(broker),
             replica_state: Arc::clone(replica_state),
@@ -96,17 +93,17 @@ impl ControllerModeFailoverService {
             client: node.client(),
             files: Arc::new(Mutex::new(files)),
             assignment: watch::Sender::default(),
-            heartbeat_or_report_handled: Notify::new(),
+            state_refreshed: Notify::new(),
             is_unfit_without_successor: AtomicBool::new(false),
             heartbeat_requested: Notify::new(),
         }))
     }
 
-    pub(super) fn election(&self) -> &FailoverAndHeartbeatState {
+    pub(super) fn election(&self) -> &ControllerModeState {
         &self.replica_state
     }
 
-    pub(super) fn member(&self) -> MutexGuard<'_, ReplicaFailoverStateMachine> {
+    pub(super) fn member(&self) -> MutexGuard<'_, ReplicaStateMachine> {
         self.replica_state.replica()
     }
 
@@ -170,7 +167,7 @@ impl ControllerModeFailoverService {
     /// Returns when the member's current state is on disk.
     pub(super) async fn save(&self) -> io::Result<()> {
         let is_saved = |files: MutexGuard<'_, ReplicaStateFiles>| {
-            files.is_saved(&PersistedReplicaIdEpochsAndState::of(&self.member()))
+            files.is_saved(&PersistedMemberState::of(&self.member()))
         };
         if self.files.try_lock().is_some_and(is_saved) {
             return Ok(());
@@ -190,10 +187,10 @@ impl ControllerModeFailoverService {
 
     fn save_blocking(
         files: &Mutex<ReplicaStateFiles>,
-        replica_state: &FailoverAndHeartbeatState,
+        replica_state: &ControllerModeState,
     ) -> io::Result<()> {
         let mut files = files.lock();
-        let content = PersistedReplicaIdEpochsAndState::of(&replica_state.replica());
+        let content = PersistedMemberState::of(&replica_state.replica());
         files.save(&content)
     }
 
@@ -201,7 +198,7 @@ impl ControllerModeFailoverService {
     /// confirmed messages, so that this member is not elected until it has copied them again.
     pub(super) async fn distrust(&self) -> io::Result<()> {
         self.member().distrust();
-        self.broker.metadata_sync.set_filling(true);
+        self.broker.metadata_sync.set_initial_copy(true);
         self.report_now();
         self.save().await
     }
@@ -281,7 +278,7 @@ impl ControllerModeFailoverService {
             *current = assignment;
             is_new
         });
-        self.heartbeat_or_report_handled.notify_waiters();
+        self.state_refreshed.notify_waiters();
     }
 
     /// Applies `change` to the slave tracker of this epoch's master. Then makes messages visible
@@ -291,7 +288,7 @@ impl ControllerModeFailoverService {
         &self,
         epoch: u64,
         change: impl FnOnce(&mut SyncStateSetTracker) -> T,
-    ) -> Option<(T, MasterAckAndReadLimits)> {
+    ) -> Option<(T, MasterWatermarks)> {
         let BrokerState {
             node,
             store,

@@ -128,7 +128,7 @@ impl LightQueueState {
     }
 }
 
-/// One message of a light queue. Its record is at the [`LightQueueJournalOrderKey::position`]
+/// One message of a light queue. Its record is at the [`CommitLogPoint::position`]
 /// of the entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LightQueueUnit {
@@ -143,7 +143,7 @@ pub(super) struct LightQueueUnit {
 
 /// Which part of the journal the saved table covers. It is the last entry of the table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct LightQueueSnapshotJournalPositions {
+pub(super) struct SnapshotCoverage {
     /// The table has all entries below this position.
     pub(super) fully_included_until: u64,
     /// The table has no entry from this position on. It may have the entries between
@@ -154,21 +154,21 @@ pub(super) struct LightQueueSnapshotJournalPositions {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum LightQueueJournalPayload {
+pub(super) enum JournalPayload {
     Unit(LightQueueUnit),
     /// The queue's new state and, in the journal, the former one.
     Head(LightQueueState, Option<LightQueueState>),
     /// Records only how far the log has been dispatched.
     Progress,
-    TableEnd(LightQueueSnapshotJournalPositions),
+    TableEnd(SnapshotCoverage),
 }
 
 /// A point in the log: at a record, or just before it. The points of the journal's entries never
 /// decrease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct LightQueueJournalOrderKey(u64);
+pub(super) struct CommitLogPoint(u64);
 
-impl LightQueueJournalOrderKey {
+impl CommitLogPoint {
     pub(super) fn before(position: u64) -> Self {
         Self(position.saturating_mul(2))
     }
@@ -183,10 +183,10 @@ impl LightQueueJournalOrderKey {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct LightQueueJournalEntry<'a> {
-    pub(super) commit_log_point: LightQueueJournalOrderKey,
+pub(super) struct JournalEntry<'a> {
+    pub(super) commit_log_point: CommitLogPoint,
     pub(super) queue_name: &'a str,
-    pub(super) payload: LightQueueJournalPayload,
+    pub(super) payload: JournalPayload,
 }
 
 struct JournalEntryFieldReader<'a>(&'a [u8]);
@@ -221,34 +221,34 @@ fn encode_links(links: &[u64], out: &mut Vec<u8>) {
     }
 }
 
-impl<'a> LightQueueJournalEntry<'a> {
+impl<'a> JournalEntry<'a> {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
         let kind = match &self.payload {
-            LightQueueJournalPayload::Unit(unit) => 1 + u8::from(unit.is_first_in_queue),
-            LightQueueJournalPayload::Head(_, former) => 3 + u8::from(former.is_some()),
-            LightQueueJournalPayload::Progress => 5,
-            LightQueueJournalPayload::TableEnd(_) => 6,
+            JournalPayload::Unit(unit) => 1 + u8::from(unit.is_first_in_queue),
+            JournalPayload::Head(_, former) => 3 + u8::from(former.is_some()),
+            JournalPayload::Progress => 5,
+            JournalPayload::TableEnd(_) => 6,
         };
         out.extend_from_slice(&[0, 0, kind]); // The length is filled in below.
         out.extend_from_slice(&self.commit_log_point.0.to_be_bytes());
 
         match &self.payload {
-            LightQueueJournalPayload::Unit(unit) => {
+            JournalPayload::Unit(unit) => {
                 out.extend_from_slice(&unit.queue_offset.to_be_bytes());
                 out.extend_from_slice(&unit.record_size.to_be_bytes());
                 out.extend_from_slice(&unit.tags_code.to_be_bytes());
                 out.extend_from_slice(&unit.store_timestamp.to_be_bytes());
                 encode_links(&unit.links, out);
             }
-            LightQueueJournalPayload::Head(head, former) => {
+            JournalPayload::Head(head, former) => {
                 head.encode(out);
                 if let Some(former) = former {
                     former.encode(out);
                 }
             }
-            LightQueueJournalPayload::Progress => {}
-            LightQueueJournalPayload::TableEnd(end) => encode_links(
+            JournalPayload::Progress => {}
+            JournalPayload::TableEnd(end) => encode_links(
                 &[
                     end.fully_included_until,
                     end.partly_included_until,
@@ -276,12 +276,12 @@ impl<'a> LightQueueJournalEntry<'a> {
 
         let mut fields = JournalEntryFieldReader(content.get(2..content.len().checked_sub(2)?)?);
         let [kind] = fields.take()?;
-        let log_point = LightQueueJournalOrderKey(fields.u64()?);
+        let log_point = CommitLogPoint(fields.u64()?);
 
         let payload = match kind {
             1 | 2 => {
                 let queue_offset = fields.i64().filter(|n| (0..i64::MAX).contains(n))?;
-                LightQueueJournalPayload::Unit(LightQueueUnit {
+                JournalPayload::Unit(LightQueueUnit {
                     queue_offset,
                     record_size: i32::from_be_bytes(fields.take()?),
                     tags_code: fields.i64()?,
@@ -290,13 +290,13 @@ impl<'a> LightQueueJournalEntry<'a> {
                     links: fields.links(levels(queue_offset))?,
                 })
             }
-            3 => LightQueueJournalPayload::Head(LightQueueState::decode(&mut fields)?, None),
-            4 => LightQueueJournalPayload::Head(
+            3 => JournalPayload::Head(LightQueueState::decode(&mut fields)?, None),
+            4 => JournalPayload::Head(
                 LightQueueState::decode(&mut fields)?,
                 Some(LightQueueState::decode(&mut fields)?),
             ),
-            5 => LightQueueJournalPayload::Progress,
-            6 => LightQueueJournalPayload::TableEnd(LightQueueSnapshotJournalPositions {
+            5 => JournalPayload::Progress,
+            6 => JournalPayload::TableEnd(SnapshotCoverage {
                 fully_included_until: fields.u64()?,
                 partly_included_until: fields.u64()?,
                 expiry_applied_until: fields.u64()?,
@@ -322,7 +322,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_read_back_and_no_damaged_one_does() {
+    fn entries_round_trip_and_damaged_ones_are_rejected() {
         let mut long = LightQueueState::empty(4096, 9);
         long.set_links(1..=LEVELS as u64);
         let unit = LightQueueUnit {
@@ -336,29 +336,26 @@ mod tests {
 
         let queue = "q".repeat(MAX_TOPIC);
         for change in [
-            LightQueueJournalPayload::Unit(unit),
-            LightQueueJournalPayload::Head(LightQueueState::empty(3, 4), None),
-            LightQueueJournalPayload::Head(long.clone(), Some(long)),
-            LightQueueJournalPayload::Progress,
-            LightQueueJournalPayload::TableEnd(LightQueueSnapshotJournalPositions::default()),
+            JournalPayload::Unit(unit),
+            JournalPayload::Head(LightQueueState::empty(3, 4), None),
+            JournalPayload::Head(long.clone(), Some(long)),
+            JournalPayload::Progress,
+            JournalPayload::TableEnd(SnapshotCoverage::default()),
         ] {
-            let entry = LightQueueJournalEntry {
-                commit_log_point: LightQueueJournalOrderKey::at(77),
+            let entry = JournalEntry {
+                commit_log_point: CommitLogPoint::at(77),
                 queue_name: &queue,
                 payload: change,
             };
             let mut bytes = Vec::new();
             entry.encode(&mut bytes);
             assert!(bytes.len() <= MAX_ENTRY);
-            assert_eq!(
-                LightQueueJournalEntry::decode(&bytes),
-                Some((entry, bytes.len()))
-            );
+            assert_eq!(JournalEntry::decode(&bytes), Some((entry, bytes.len())));
             for at in 0..bytes.len() {
                 let mut damaged = bytes.clone();
                 damaged[at] ^= 0x10;
-                assert_eq!(LightQueueJournalEntry::decode(&damaged), None);
-                assert_eq!(LightQueueJournalEntry::decode(&bytes[..at]), None);
+                assert_eq!(JournalEntry::decode(&damaged), None);
+                assert_eq!(JournalEntry::decode(&bytes[..at]), None);
             }
         }
     }
@@ -366,13 +363,13 @@ mod tests {
     #[test]
     fn a_queue_without_a_name_is_damage() {
         let mut bytes = Vec::new();
-        let entry = LightQueueJournalEntry {
-            commit_log_point: LightQueueJournalOrderKey::at(77),
+        let entry = JournalEntry {
+            commit_log_point: CommitLogPoint::at(77),
             queue_name: "",
-            payload: LightQueueJournalPayload::Head(LightQueueState::empty(3, 4), None),
+            payload: JournalPayload::Head(LightQueueState::empty(3, 4), None),
         };
         entry.encode(&mut bytes);
-        assert_eq!(LightQueueJournalEntry::decode(&bytes), None);
+        assert_eq!(JournalEntry::decode(&bytes), None);
     }
 
     #[test]

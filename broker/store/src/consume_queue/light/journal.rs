@@ -10,7 +10,7 @@ use std::sync::Arc;
 use runtime::descriptors::{LongLivedFile, retry_on_shortage};
 use runtime::sync::{Mutex, RwLock};
 
-use super::entry::{LightQueueJournalEntry, MAX_ENTRY};
+use super::entry::{JournalEntry, MAX_ENTRY};
 use crate::commit_log::segment::{file_name, numbered_files};
 use crate::consume_queue::remove_directory;
 use crate::error::StoreError;
@@ -28,26 +28,26 @@ pub(super) struct LightQueueJournal {
     file_size: u64,
     /// Locked while files are written, synced, truncated or deleted. Lock it before
     /// [`Self::files_by_start_position`] and [`Self::tail`].
-    watermarks: Mutex<LightQueueJournalWatermarks>,
+    watermarks: Mutex<JournalWatermarks>,
     files_by_start_position: RwLock<BTreeMap<u64, Arc<LongLivedFile>>>,
-    tail: Mutex<LightQueueJournalTailBuffer>,
+    tail: Mutex<JournalTail>,
 }
 
 #[derive(Default)]
-struct LightQueueJournalWatermarks {
+struct JournalWatermarks {
     written_position: u64,
     synced_position: u64,
 }
 
 #[derive(Default)]
-struct LightQueueJournalTailBuffer {
+struct JournalTail {
     /// Position of the first of [`Self::bytes`]. Never greater than
-    /// [`LightQueueJournalWatermarks::written_position`].
+    /// [`JournalWatermarks::written_position`].
     start_position: u64,
     bytes: Vec<u8>,
 }
 
-impl LightQueueJournalTailBuffer {
+impl JournalTail {
     fn end(&self) -> u64 {
         self.start_position + self.bytes.len() as u64
     }
@@ -75,12 +75,12 @@ impl LightQueueJournal {
             dir,
             disk,
             file_size,
-            watermarks: Mutex::new(LightQueueJournalWatermarks {
+            watermarks: Mutex::new(JournalWatermarks {
                 written_position: end,
                 synced_position: 0,
             }),
             files_by_start_position: RwLock::new(files),
-            tail: Mutex::new(LightQueueJournalTailBuffer {
+            tail: Mutex::new(JournalTail {
                 start_position: end,
                 bytes: Vec::new(),
             }),
@@ -122,7 +122,7 @@ impl LightQueueJournal {
     }
 
     /// Adds an entry in memory and returns its position.
-    pub(super) fn append(&self, entry: &LightQueueJournalEntry<'_>) -> u64 {
+    pub(super) fn append(&self, entry: &JournalEntry<'_>) -> u64 {
         let mut tail = self.tail.lock();
         let position = tail.end();
         entry.encode(&mut tail.bytes);
@@ -297,8 +297,8 @@ impl LightQueueJournal {
             fs::remove_file(self.marker()).map_err(self.error("remove"))?;
         }
         self.files_by_start_position.write().clear();
-        *self.tail.lock() = LightQueueJournalTailBuffer::default();
-        *watermarks = LightQueueJournalWatermarks::default();
+        *self.tail.lock() = JournalTail::default();
+        *watermarks = JournalWatermarks::default();
         Ok(())
     }
 }
@@ -308,7 +308,7 @@ impl LightQueueJournal {
 pub(super) fn scan(
     read: impl Fn(u64, &mut [u8]) -> io::Result<usize>,
     mut position: u64,
-    mut visit: impl FnMut(u64, LightQueueJournalEntry<'_>) -> bool,
+    mut visit: impl FnMut(u64, JournalEntry<'_>) -> bool,
 ) -> io::Result<u64> {
     const { assert!(SCAN_BYTES >= MAX_ENTRY) };
     let mut buffer = vec![0; SCAN_BYTES];
@@ -317,7 +317,7 @@ pub(super) fn scan(
         let start = position;
         let n = read(position, &mut buffer)?;
         while let Some((entry, length)) =
-            LightQueueJournalEntry::decode(&buffer[(position - start) as usize..n])
+            JournalEntry::decode(&buffer[(position - start) as usize..n])
         {
             if !visit(position, entry) {
                 return Ok(position);

@@ -1,7 +1,7 @@
 //! Saves and loads the heads of the light queues, and shortens the journal at both ends.
 //!
 //! The file `table` has an entry for each queue, followed by a
-//! [`LightQueueSnapshotJournalPositions`]. It is written page by page while messages arrive, so
+//! [`SnapshotCoverage`]. It is written page by page while messages arrive, so
 //! some heads are newer than others. Replaying the journal from where it ended before the first
 //! page brings all of them up to date.
 
@@ -11,8 +11,8 @@ use std::io;
 use runtime::descriptors::retry_on_shortage;
 
 use super::entry::{
-    LightQueueJournalEntry, LightQueueJournalOrderKey, LightQueueJournalPayload,
-    LightQueueSnapshotJournalPositions, LightQueueState, LightQueueUnit, MAX_ENTRY, TRAILER,
+    CommitLogPoint, JournalEntry, JournalPayload, LightQueueState, LightQueueUnit, MAX_ENTRY,
+    SnapshotCoverage, TRAILER,
 };
 use super::journal::scan;
 use super::{LightQueueIndex, LightQueueStateTable, PAGE_QUEUES, seek};
@@ -29,8 +29,8 @@ const MIN_JOURNAL_BYTES: u64 = 32 << 20;
 const BYTES_PER_QUEUE: u64 = 64;
 
 #[derive(Default)]
-pub(super) struct LightQueueSnapshotBookkeeping {
-    saved_journal_positions: LightQueueSnapshotJournalPositions,
+pub(super) struct SnapshotProgress {
+    saved_journal_positions: SnapshotCoverage,
     /// Where the journal ended at the last attempt to save.
     journal_end_at_last_attempt: u64,
     /// The queues' minimum offsets are already past all units below this position of the journal.
@@ -41,7 +41,7 @@ impl LightQueueIndex {
     fn scan_journal(
         &self,
         from: u64,
-        visit: impl FnMut(u64, LightQueueJournalEntry<'_>) -> bool,
+        visit: impl FnMut(u64, JournalEntry<'_>) -> bool,
     ) -> Result<u64, StoreError> {
         let read = |position, buffer: &mut [u8]| self.journal.read(position, buffer);
         scan(read, from, visit).map_err(self.journal.error("read"))
@@ -70,7 +70,7 @@ impl LightQueueIndex {
         }
 
         *self.queue_states.lock() = heads;
-        *self.snapshot_progress.lock() = LightQueueSnapshotBookkeeping {
+        *self.snapshot_progress.lock() = SnapshotProgress {
             saved_journal_positions: coverage,
             journal_end_at_last_attempt: coverage.fully_included_until,
             expired_until_journal_position: coverage.expiry_applied_until,
@@ -86,10 +86,10 @@ impl LightQueueIndex {
         self.clear()?;
 
         // Write one entry. Without files, the store would look as if it had no light queues.
-        self.journal.append(&LightQueueJournalEntry {
-            commit_log_point: LightQueueJournalOrderKey::default(),
+        self.journal.append(&JournalEntry {
+            commit_log_point: CommitLogPoint::default(),
             queue_name: "",
-            payload: LightQueueJournalPayload::Progress,
+            payload: JournalPayload::Progress,
         });
         match self.journal.write() {
             // An empty file serves the same purpose.
@@ -100,10 +100,7 @@ impl LightQueueIndex {
 
     /// Reads the table into `heads`, and returns which part of the journal it covers. Returns
     /// `None` if the table is damaged. A missing table is treated as empty.
-    fn read_table(
-        &self,
-        heads: &mut LightQueueStateTable,
-    ) -> io::Result<Option<LightQueueSnapshotJournalPositions>> {
+    fn read_table(&self, heads: &mut LightQueueStateTable) -> io::Result<Option<SnapshotCoverage>> {
         let file = match File::open(self.journal.dir.join(TABLE)) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Some(Default::default())),
             file => file?,
@@ -112,7 +109,7 @@ impl LightQueueIndex {
         let mut coverage = None;
         let read = |position, buffer: &mut [u8]| read_full_at(&file, buffer, position);
         scan(read, 0, |position, entry| {
-            if let LightQueueJournalPayload::TableEnd(end) = entry.payload {
+            if let JournalPayload::TableEnd(end) = entry.payload {
                 coverage = Some(end);
             }
             heads.apply(position, entry);
@@ -136,11 +133,7 @@ impl LightQueueIndex {
 
     /// Saves the table. If the caller is about to truncate the journal, `cut` is the journal's new
     /// end.
-    fn save(
-        &self,
-        progress: &mut LightQueueSnapshotBookkeeping,
-        cut: Option<u64>,
-    ) -> Result<(), StoreError> {
+    fn save(&self, progress: &mut SnapshotProgress, cut: Option<u64>) -> Result<(), StoreError> {
         let journal = &self.journal;
         let end = || {
             let heads = self.queue_states.lock();
@@ -150,20 +143,20 @@ impl LightQueueIndex {
         progress.journal_end_at_last_attempt = complete_until;
 
         let path = journal.dir.join(NEW_TABLE);
-        let write = || -> Result<LightQueueSnapshotJournalPositions, StoreError> {
+        let write = || -> Result<SnapshotCoverage, StoreError> {
             journal.write()?;
             let file = File::create(&path).map_err(journal.error("create"))?;
             let heads_len = self.write_heads(&file)?;
 
-            let coverage = LightQueueSnapshotJournalPositions {
+            let coverage = SnapshotCoverage {
                 fully_included_until: complete_until,
                 partly_included_until: end().1,
                 expiry_applied_until: progress.expired_until_journal_position,
             };
-            let last_entry = LightQueueJournalEntry {
+            let last_entry = JournalEntry {
                 commit_log_point: log_point,
                 queue_name: "",
-                payload: LightQueueJournalPayload::TableEnd(coverage),
+                payload: JournalPayload::TableEnd(coverage),
             };
             let mut bytes = Vec::new();
             last_entry.encode(&mut bytes);
@@ -212,10 +205,10 @@ impl LightQueueIndex {
             .queues_by_name
             .visit_page(parent, cursor, PAGE_QUEUES, |queue_name, row| {
                 if row.state.max_offset > 0 {
-                    let entry = LightQueueJournalEntry {
-                        commit_log_point: LightQueueJournalOrderKey::default(),
+                    let entry = JournalEntry {
+                        commit_log_point: CommitLogPoint::default(),
                         queue_name,
-                        payload: LightQueueJournalPayload::Head(row.state.clone(), None),
+                        payload: JournalPayload::Head(row.state.clone(), None),
                     };
                     entry.encode(out);
                 }
@@ -236,7 +229,7 @@ impl LightQueueIndex {
                     has_reached_live_entry = true;
                     return false;
                 }
-                if let LightQueueJournalPayload::Unit(unit) = &entry.payload {
+                if let JournalPayload::Unit(unit) = &entry.payload {
                     self.queue_states.lock().update(entry.queue_name, |head| {
                         if head.min_phy_offset <= position {
                             head.min_offset = head
@@ -274,7 +267,7 @@ impl LightQueueIndex {
     /// meanwhile.
     pub(crate) fn truncate_to(&self, position: u64, log_min: u64) -> Result<(), StoreError> {
         let mut progress = self.snapshot_progress.lock();
-        let log_point = LightQueueJournalOrderKey::before(position);
+        let log_point = CommitLogPoint::before(position);
         if self.queue_states.lock().dispatched_until > log_point {
             let mut end = self.journal.end();
             while let Some(start) = self.undo_last(end, log_point, log_min)? {
@@ -308,9 +301,9 @@ impl LightQueueIndex {
         Ok(())
     }
 
-    fn remove_table(&self, progress: &mut LightQueueSnapshotBookkeeping) -> Result<(), StoreError> {
+    fn remove_table(&self, progress: &mut SnapshotProgress) -> Result<(), StoreError> {
         fs::remove_file(self.journal.dir.join(TABLE)).map_err(self.journal.error("remove"))?;
-        progress.saved_journal_positions = LightQueueSnapshotJournalPositions::default();
+        progress.saved_journal_positions = SnapshotCoverage::default();
         progress.journal_end_at_last_attempt = 0;
         let synced = retry_on_shortage(|| self.journal.sync_directory());
         synced.map_err(self.journal.sync_error())
@@ -321,7 +314,7 @@ impl LightQueueIndex {
     fn undo_last(
         &self,
         end: u64,
-        kept_until: LightQueueJournalOrderKey,
+        kept_until: CommitLogPoint,
         log_min: u64,
     ) -> Result<Option<u64>, StoreError> {
         if end <= self.journal.start() {
@@ -340,7 +333,7 @@ impl LightQueueIndex {
             .journal
             .read(start, &mut buffer)
             .map_err(self.journal.error("read"))?;
-        let (entry, _) = LightQueueJournalEntry::decode(&buffer[..n])
+        let (entry, _) = JournalEntry::decode(&buffer[..n])
             .filter(|(_, length)| start + *length as u64 == end)
             .ok_or_else(|| self.damaged(start))?;
         if entry.commit_log_point <= kept_until {
@@ -348,11 +341,11 @@ impl LightQueueIndex {
         }
 
         match entry.payload {
-            LightQueueJournalPayload::Unit(unit) => self.undo_unit(entry.queue_name, unit)?,
-            LightQueueJournalPayload::Head(_, former) => {
+            JournalPayload::Unit(unit) => self.undo_unit(entry.queue_name, unit)?,
+            JournalPayload::Head(_, former) => {
                 self.restore_head(entry.queue_name, former.unwrap_or_default(), log_min)?;
             }
-            LightQueueJournalPayload::Progress | LightQueueJournalPayload::TableEnd(_) => {}
+            JournalPayload::Progress | JournalPayload::TableEnd(_) => {}
         }
         Ok(Some(start))
     }
@@ -405,7 +398,7 @@ impl LightQueueIndex {
         from: i64,
         links: &[u64],
         target: i64,
-    ) -> Result<Option<(LightQueueJournalOrderKey, LightQueueUnit)>, StoreError> {
+    ) -> Result<Option<(CommitLogPoint, LightQueueUnit)>, StoreError> {
         let read = |position, buffer: &mut [u8]| self.journal.read(position, buffer);
         match seek(&read, queue, (from, links), target) {
             Err(e) if e.kind() == io::ErrorKind::InvalidData => Ok(None),
@@ -432,7 +425,7 @@ impl LightQueueIndex {
         drop(heads);
 
         self.sync_next_offsets();
-        *progress = LightQueueSnapshotBookkeeping::default();
+        *progress = SnapshotProgress::default();
         self.journal.clear()
     }
 }

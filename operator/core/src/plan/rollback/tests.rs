@@ -99,7 +99,7 @@ fn security_membership_and_store_format_are_never_rolled_back() {
 }
 
 #[test]
-fn a_rollback_keeps_sizes_and_the_keys_that_running_brokers_take() {
+fn a_rollback_keeps_sizes_and_dynamic_config_keys() {
     let after =
         json!({"groups": 3, "config": {"flushDiskType": "SYNC_FLUSH", "fileReservedTime": 48}});
     let (cluster, mut observed) = changed(with_broker(json!({})), with_broker(after));
@@ -120,7 +120,7 @@ fn a_rollback_keeps_sizes_and_the_keys_that_running_brokers_take() {
 }
 
 #[test]
-fn a_pod_without_a_node_counts_after_five_minutes_and_only_if_it_needs_other_room() {
+fn an_unschedulable_pod_is_rolled_back_after_five_minutes_only_if_its_resources_changed() {
     let larger = json!({"resources": {"requests": {"memory": "1Ti"}}});
     let key = json!({"config": {"flushDiskType": "SYNC_FLUSH"}});
     for (after, expected) in [(larger, &[RefusalReason::RolledBack][..]), (key, &[])] {

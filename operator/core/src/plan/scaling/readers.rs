@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{BrokerMetadataInventory, MasterMetadataInventories, PlannedMetadataCopy};
+use super::{BrokerMetadataInventory, MasterInventories, PlannedMetadataCopy};
 use crate::validate::ValidatedClusterSpec;
 
 impl BrokerMetadataInventory {
@@ -63,7 +63,7 @@ pub(super) fn missing_readers<'a>(
 /// The copies that a leaving group needs before its count of unread messages is complete.
 pub(in crate::plan) fn uncounted(
     cluster: &ValidatedClusterSpec,
-    masters: &MasterMetadataInventories,
+    masters: &MasterInventories,
     group: i32,
 ) -> Vec<PlannedMetadataCopy> {
     let Some((to, inventory)) = masters.get(&group) else {

@@ -73,7 +73,7 @@ fn a_topic_that_is_ordered_on_any_group_keeps_its_queues() {
 }
 
 #[test]
-fn a_group_whose_first_broker_is_fenced_takes_no_messages_once_failover_is_to_go() {
+fn a_group_whose_first_broker_is_fenced_takes_no_messages_while_failover_is_being_disabled() {
     let broker = json!({"fenced": ["demo-broker-0-0"]});
     let mut leaving = cluster(json!({"mode": "2m-2s-sync", "broker": broker}));
     leaving
@@ -113,7 +113,7 @@ fn permission(plan: &ReconcilePlan, pod: &str) -> bool {
 }
 
 #[test]
-fn what_only_the_last_group_has_is_created_elsewhere_before_it_is_closed() {
+fn topics_unique_to_the_last_group_are_copied_before_it_is_closed() {
     let three = groups(3, json!({}));
     let two = groups(2, json!({}));
     for (topics, expected) in [
@@ -196,7 +196,7 @@ fn a_broker_is_fenced_or_restarted_only_after_another_has_opened() {
 }
 
 #[test]
-fn keys_move_only_for_topics_that_the_user_names() {
+fn scale_in_remaps_ordered_topics_only_if_listed_in_rebalance_topics() {
     let two = groups(2, json!({}));
     for topics in [[&["!k:4"][..], &["!k:4"]], [&[], &["!k:4"]]] {
         let seen = observed(&two, &topics);
@@ -241,7 +241,7 @@ fn a_group_is_not_closed_while_its_master_may_lack_topics() {
 }
 
 #[test]
-fn a_closed_group_goes_when_everything_is_read() {
+fn a_closed_group_is_removed_once_it_is_drained() {
     let three = groups(3, json!({}));
     let ignoring =
         json!({"scaleIn": {"ignoredConsumerGroups": ["old"], "ignoredTopics": ["%DLQ%x"]}});
@@ -347,7 +347,7 @@ fn a_closed_group_goes_when_everything_is_read() {
 }
 
 #[test]
-fn a_larger_number_opens_a_group_again_and_a_hibernated_or_paused_cluster_keeps_its_groups() {
+fn scaling_back_up_reopens_a_group_and_a_hibernated_or_paused_cluster_keeps_its_groups() {
     let three = groups(3, json!({}));
     let mut seen = observed(&three, &[&["a:4"], &["a:4"], &["a:4"]]);
     note(&mut seen, 2, BrokerGroupCloseReason::Leaving);
@@ -369,7 +369,7 @@ fn a_larger_number_opens_a_group_again_and_a_hibernated_or_paused_cluster_keeps_
 }
 
 #[test]
-fn a_group_whose_stateful_set_is_being_made_again_is_still_there() {
+fn a_group_still_exists_while_its_stateful_set_is_recreated() {
     let three = groups(3, json!({}));
     let mut seen = observed(&three, &[&["a:4"], &["a:4"], &["a:4"]]);
     let is_there = |set: &StatefulSet| set.metadata.name.as_deref() != Some("demo-broker-2");
@@ -381,7 +381,7 @@ fn a_group_whose_stateful_set_is_being_made_again_is_still_there() {
 }
 
 #[test]
-fn volumes_follow_the_rule_for_scaling_only_when_their_group_is_drained() {
+fn the_scale_in_retention_policy_applies_to_volumes_only_once_their_group_is_drained() {
     let storage = json!({"storage": {"size": "1Gi", "whenDeleted": "Delete"}});
     let three = groups(3, storage.clone());
     let mut seen = observed(&three, &[&[], &[], &[]]);
@@ -572,7 +572,7 @@ fn a_static_topic_is_not_copied_and_keeps_the_groups_with_its_queues() {
 }
 
 #[test]
-fn lists_of_order_topics_follow_the_groups() {
+fn order_topic_configs_are_updated_when_groups_change() {
     let queues = |names: &[&str]| -> Vec<(String, i32)> {
         names.iter().map(|name| ((*name).to_owned(), 4)).collect()
     };
@@ -612,7 +612,7 @@ fn lists_of_order_topics_follow_the_groups() {
 /// A ready pod that does not answer the operator may still serve clients, so its group is not given
 /// up.
 #[test]
-fn a_group_without_its_master_goes_only_when_the_user_gives_it_up() {
+fn a_group_without_its_master_is_removed_only_if_the_user_declares_it_lost() {
     let two = |scale_in: Value| groups(2, json!({"scaleIn": scale_in}));
     let given_up = two(json!({"lostBrokerGroups": ["broker-2"]}));
     let all: [&[&str]; 3] = [&["a:4"], &["a:4"], &["a:4"]];
@@ -687,7 +687,7 @@ fn with_lost_entry(count: i32) -> ValidatedClusterSpec {
 }
 
 #[test]
-fn an_entry_that_is_older_than_the_loss_gives_up_no_group() {
+fn a_lost_group_entry_that_predates_the_loss_is_ignored() {
     let healthy = observed(&groups(2, json!({})), &[&[], &[]]);
     let not_created_yet = observed(&groups(1, json!({})), &[&[]]);
     for mut seen in [healthy, not_created_yet] {
@@ -712,7 +712,7 @@ fn an_entry_that_is_older_than_the_loss_gives_up_no_group() {
 }
 
 #[test]
-fn only_an_uninterrupted_absence_of_this_groups_master_counts() {
+fn a_group_is_lost_only_after_an_uninterrupted_absence_of_its_master() {
     let smaller = groups(1, json!({}));
     let given_up = with_lost_entry(1);
     let mut absent = observed(&groups(2, json!({})), &[&[], &[]]);

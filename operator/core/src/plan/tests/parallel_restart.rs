@@ -75,7 +75,7 @@ fn rounds(cluster: &ValidatedClusterSpec, observed: &mut ObservedCluster) -> Vec
 }
 
 #[test]
-fn half_of_the_groups_lose_a_broker_at_once_and_a_quarter_their_master() {
+fn half_of_the_groups_may_restart_a_broker_at_once_and_a_quarter_their_master() {
     let everywhere: Vec<i32> = (0..10).collect();
     let topics: [(&str, &[i32]); 4] = [
         ("everywhere", &everywhere),
@@ -130,7 +130,7 @@ fn half_of_the_groups_lose_a_broker_at_once_and_a_quarter_their_master() {
 }
 
 #[test]
-fn masters_restart_alone_while_somebodys_topics_are_unknown() {
+fn masters_restart_one_at_a_time_while_any_groups_topics_are_unknown() {
     let spec = json!({"mode": "multi-master", "broker": {"groups": 8}});
     let (cluster, mut observed) = outdated_fleet(spec, &[]);
     let server = &mut pod(&mut observed, "demo-broker-5-0").server;

@@ -1,7 +1,7 @@
 //! The status of the largest cluster that the API allows.
 
 use protocol::controller::{
-    ControllerBrokerGroupState, ElectionReason, MasterElectionRecord, ReplicaActivityInEpoch,
+    BrokerGroupState, ElectionReason, MasterElectionRecord, ReplicaActivityInEpoch,
     ReplicaFailoverStatus,
 };
 
@@ -32,7 +32,7 @@ fn largest() -> (ReconcilePlan, ObservedCluster) {
         let mut pod = template.clone();
         let mut member = ReplicaFailoverStatus {
             is_master: wanted.ordinal == 0,
-            state: Some(ControllerBrokerGroupState {
+            state: Some(BrokerGroupState {
                 master: 1,
                 in_sync: (1..=9).collect(),
                 cluster: "demo".to_owned(),

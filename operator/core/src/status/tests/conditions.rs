@@ -60,7 +60,7 @@ fn a_cluster_is_available_while_it_has_a_name_server_and_a_master() {
 }
 
 #[test]
-fn a_name_server_that_does_not_know_the_master_yet_costs_no_availability() {
+fn a_name_server_that_does_not_know_the_master_yet_does_not_affect_availability() {
     let forget = |observed: &mut ObservedCluster| {
         let server = observed.pods.last_mut().unwrap().server.as_mut().unwrap();
         server.registered = false;

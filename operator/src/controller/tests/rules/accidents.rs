@@ -72,7 +72,7 @@ fn a_stateful_set_that_stays_invalid_stalls_the_change() {
 }
 
 #[test]
-fn a_group_that_a_quota_has_kept_from_running_goes_at_once() {
+fn a_group_that_a_quota_kept_from_running_is_removed_immediately() {
     for (mode, has_run_before) in [
         ("multi-master", false),
         ("multi-master", true),
@@ -95,7 +95,7 @@ fn a_group_that_a_quota_has_kept_from_running_goes_at_once() {
 }
 
 #[test]
-fn members_that_a_quota_has_kept_from_running_go_at_once() {
+fn members_that_a_quota_kept_from_running_are_removed_immediately() {
     let failover = json!({"nameServer": {"replicas": 3}, "broker": {"failover": {}}});
     for (mode, patch) in [
         ("2m-2s-async", json!({})),
@@ -117,7 +117,7 @@ fn members_that_a_quota_has_kept_from_running_go_at_once() {
 }
 
 #[test]
-fn a_group_that_never_opened_goes_when_the_number_is_left_out() {
+fn a_group_that_never_opened_is_removed_when_the_group_count_is_omitted() {
     play(
         "multi-master",
         json!({"broker": {"groups": 2}}),
@@ -174,7 +174,7 @@ fn a_stateful_set_that_is_scaled_by_hand_gets_its_size_back_and_keeps_its_volume
 }
 
 #[test]
-fn volumes_that_go_with_the_cluster_do_not_go_with_a_stateful_set() {
+fn volumes_with_the_delete_policy_survive_the_deletion_of_a_stateful_set() {
     let storage = json!({"whenDeleted": "Delete", "whenScaled": "Delete"});
     let patch = json!({"broker": {"groups": 2, "storage": storage}});
     play("2m-2s-async", patch, async |history| {
@@ -237,7 +237,7 @@ fn a_group_is_not_removed_while_a_slave_may_have_more_than_its_master() {
 }
 
 #[test]
-fn a_fence_ends_although_the_files_of_its_group_are_deleted() {
+fn a_fence_is_lifted_although_the_groups_config_map_was_deleted() {
     let fenced = json!({"broker": {"groups": 2, "fenced": ["demo-broker-1-0"]}});
     play("multi-master", fenced, async |history| {
         history.delete("configmaps", "demo-broker-1");
@@ -339,7 +339,7 @@ fn the_image_of_a_first_backup_is_checked() {
 }
 
 #[test]
-fn a_cluster_does_not_wake_up_without_its_restore() {
+fn a_hibernated_cluster_gets_its_restore_container_before_it_wakes_up() {
     play("single-master", json!({}), async |history| {
         history.change("hibernated", json!(true)).await?;
         let backup = json!({"to": "s3://backups/mq", "restoreWhenEmpty": true});
@@ -487,7 +487,7 @@ fn a_cluster_keeps_its_version_until_somebody_asks() {
 }
 
 #[test]
-fn a_rollback_brings_no_update_against_the_policy() {
+fn a_rollback_triggers_no_update_against_the_policy() {
     let manual = json!({"updates": {"policy": "Manual"}});
     for upgrades_first in [true, false] {
         play("single-master", manual.clone(), async |history| {
@@ -516,7 +516,7 @@ fn a_rollback_brings_no_update_against_the_policy() {
 }
 
 #[test]
-fn a_revert_is_no_update() {
+fn a_revert_does_not_trigger_an_update() {
     let patch =
         json!({"updates": {"policy": "Manual"}, "broker": {"backup": {"to": "s3://backups/mq"}}});
     play("single-master", patch, async |history| {
@@ -577,7 +577,7 @@ fn a_fenced_broker_can_be_removed() {
 }
 
 #[test]
-fn a_tag_that_is_reverted_while_no_pod_runs_brings_no_update() {
+fn a_tag_that_is_reverted_while_no_pod_runs_triggers_no_update() {
     let manual = json!({"updates": {"policy": "Manual"}});
     play("multi-master", manual, async |history| {
         history.upgrade_operator();
@@ -591,7 +591,7 @@ fn a_tag_that_is_reverted_while_no_pod_runs_brings_no_update() {
 }
 
 #[test]
-fn a_slave_that_never_ran_does_not_hold_the_restart_that_its_removal_waits_for() {
+fn a_slave_that_never_ran_does_not_block_the_restart_that_its_removal_needs() {
     for (path, value) in [
         ("broker.config", json!({"flushDiskType": "SYNC_FLUSH"})),
         ("broker.pod.annotations", json!({"a": "b"})),
@@ -623,7 +623,7 @@ fn a_group_of_which_a_quota_has_admitted_only_the_master_can_be_removed() {
 }
 
 #[test]
-fn a_group_that_has_had_no_room_since_its_cluster_was_created_goes_at_once() {
+fn a_group_blocked_by_a_quota_since_cluster_creation_is_removed_immediately() {
     let storage = json!({"whenDeleted": "Delete"});
     let patch = json!({"broker": {"groups": 3, "storage": storage}});
     play("multi-master", patch, async |history| {
@@ -639,7 +639,7 @@ fn a_group_that_has_had_no_room_since_its_cluster_was_created_goes_at_once() {
 }
 
 #[test]
-fn a_claim_that_a_person_has_made_is_protected_like_any_other() {
+fn a_manually_created_claim_is_protected_like_any_other() {
     play("single-master", json!({}), async |history| {
         history.unlabel_claim_of("demo-broker-0-0");
         history.step(STEP_TIME).await?;
@@ -677,7 +677,7 @@ fn an_ignored_slave_does_not_let_a_new_group_open_without_topics() {
 }
 
 #[test]
-fn a_restore_does_not_act_again_on_kept_volumes() {
+fn a_restore_is_not_repeated_on_retained_volumes() {
     let restore = json!({"bootstrap": {"restore": {"from": "s3://backups/mq"}}});
     play("2m-2s-async", restore, async |history| {
         assert!(history.cluster()["status"]["restoredAt"].is_string());
@@ -696,7 +696,7 @@ fn a_restore_does_not_act_again_on_kept_volumes() {
 }
 
 #[test]
-fn a_change_that_is_reverted_before_its_rollback_brings_no_update() {
+fn a_change_that_is_reverted_before_its_rollback_triggers_no_update() {
     let manual = json!({"updates": {"policy": "Manual", "skipImageCheck": true}});
     for steps in 1..STEPS {
         play("single-master", manual.clone(), async |history| {
@@ -827,7 +827,7 @@ fn a_pool_does_not_get_ahead_of_the_others_with_an_update() {
 }
 
 #[test]
-fn the_steps_of_failover_bring_no_update() {
+fn the_stages_of_failover_trigger_no_update() {
     let patch = json!({"nameServer": {"replicas": 3}, "updates": {"policy": "Manual"}});
     play("2m-2s-sync", patch, async |history| {
         history.upgrade_operator();

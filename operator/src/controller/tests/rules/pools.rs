@@ -52,7 +52,7 @@ impl History {
 }
 
 #[test]
-fn a_group_moves_to_another_class_wherever_the_operator_stops() {
+fn a_group_moves_to_another_storage_class_whenever_the_operator_dies() {
     for (mode, patch) in [("dledger", json!({})), ("2m-2s-sync", with_failover())] {
         for (call, when) in (1..12).flat_map(|n| [(n, CrashPoint::Before), (n, CrashPoint::After)])
         {
@@ -97,7 +97,7 @@ fn a_group_keeps_its_pool_until_it_elects_its_master() {
 }
 
 #[test]
-fn a_master_that_only_fenced_brokers_could_replace_names_the_fence() {
+fn the_status_names_the_fence_if_only_fenced_brokers_could_replace_a_master() {
     let slaves = ["demo-broker-0-1", "demo-broker-0-2"];
     for (mode, patch, fenced) in [
         ("dledger", json!({}), &slaves[..]),
@@ -148,7 +148,7 @@ fn a_group_does_not_move_to_smaller_volumes_or_delete_a_claim_of_somebody_else()
 }
 
 #[test]
-fn a_group_ends_its_move_before_it_hibernates_or_gets_fixed_roles() {
+fn a_group_finishes_its_move_before_it_hibernates_or_gets_fixed_roles() {
     let mut two_groups = with_failover();
     two_groups["broker"]["groups"] = json!(2);
     for (path, value) in [

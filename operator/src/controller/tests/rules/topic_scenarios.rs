@@ -95,7 +95,7 @@ async fn a_new_group_gets_a_user_without_an_object_although_it_lacks_no_topic() 
 }
 
 #[test]
-fn a_removal_that_would_move_keys_stays_refused() {
+fn a_group_removal_that_would_remap_ordered_keys_stays_refused() {
     let accidents: [fn(&mut History); 2] = [
         |history| lose_volume(history, "demo-broker-1-0"),
         |history| assert!(history.recreate_cluster(history.spec()).is_ok()),

@@ -37,7 +37,7 @@ fn published(fake: &FakeKube) -> (String, String) {
 }
 
 #[tokio::test]
-async fn a_new_password_is_on_all_brokers_before_it_is_in_the_secret_and_the_old_one_ends_later() {
+async fn a_new_password_reaches_all_brokers_before_the_secret_and_the_old_one_expires_later() {
     let (fake, memory, shared) = setup_with_user().await;
     let old = published(&fake);
     set(&fake, "passwordRenewal", json!({"generation": 2}));
@@ -100,7 +100,7 @@ async fn the_secret_is_valid_wherever_a_renewal_is_interrupted() {
 }
 
 #[tokio::test]
-async fn a_secret_that_takes_no_new_password_holds_back_no_topic() {
+async fn an_immutable_user_secret_blocks_no_topic() {
     let (fake, memory, shared) = setup_with_user().await;
     let (username, password) = published(&fake);
     fake.edit("secrets", USER_SECRET, |o| o["immutable"] = json!(true));
@@ -144,7 +144,7 @@ async fn a_revocation_has_no_overlap_and_waits_for_no_broker() {
 }
 
 #[tokio::test]
-async fn a_revocation_stands_if_the_overlap_returns_before_a_broker_does() {
+async fn a_revocation_holds_if_the_overlap_is_restored_while_a_broker_is_down() {
     for ends_an_overlap in [false, true] {
         let (fake, memory, shared) = setup_with_user().await;
         let renew = async |renewal: Value| {
@@ -226,7 +226,7 @@ fn with_own_password() -> Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_secret_with_a_password_comes_late_changes_and_goes() {
+async fn a_password_secret_may_arrive_late_change_and_be_deleted() {
     let (fake, memory, shared) = setup();
     with_users(&fake, &shared).await;
     apply(&fake, USERS, "billing", with_own_password());

@@ -78,7 +78,7 @@ async fn an_adopted_topic_returns_with_the_queues_that_it_had() {
 }
 
 #[tokio::test]
-async fn the_groups_are_known_after_a_restore_also_if_the_object_is_late() {
+async fn a_topics_groups_are_known_after_a_restore_even_if_its_object_arrives_late() {
     let (fake, memory, shared) = setup();
     apply_orders(&fake, json!({"messageType": "FIFO"}));
     reconcile_once(&fake, &shared).await.unwrap();

@@ -124,7 +124,7 @@ async fn many_topics_cost_one_status_write_each_and_then_almost_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_record_that_is_deleted_is_made_again_at_once() {
+async fn a_deleted_record_is_recreated_immediately() {
     let mut operator = WatchingOperator::with_topics(0);
     operator.create("orders", json!({"messageType": "FIFO"}));
     operator.list();
@@ -144,7 +144,7 @@ async fn a_record_that_is_deleted_is_made_again_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_ordered_topics_share_one_more_write() {
+async fn many_ordered_topics_cost_only_one_extra_write() {
     let mut operator = WatchingOperator::with_topics(0);
     for number in 0..100 {
         operator.create(&format!("t{number}"), json!({"messageType": "FIFO"}));
@@ -226,7 +226,7 @@ async fn nothing_is_decided_before_the_first_list_is_complete() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_topic_holds_no_other_and_only_it_is_tried_again() {
+async fn a_rejected_topic_blocks_no_other_and_is_retried_alone() {
     let operator = WatchingOperator::with_topics(8);
     operator.brokers.refused.lock().unwrap().insert("t5".into());
     operator.reconcile(Duration::ZERO).await;
@@ -242,7 +242,7 @@ async fn a_refused_topic_holds_no_other_and_only_it_is_tried_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_status_write_and_a_change_of_the_cluster_are_made_up_for() {
+async fn the_next_reconcile_handles_a_failed_status_write_and_a_changed_master() {
     let operator = WatchingOperator::with_topics(3);
     let fake = &operator.fake;
     fake.crash_after(2, CrashPoint::Before);

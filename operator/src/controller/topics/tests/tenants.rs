@@ -100,7 +100,7 @@ impl TenantRig {
 const ALL: [&str; 3] = ["t-app=null", "t-gone=8", "t-kept=8"];
 
 #[tokio::test]
-async fn secrets_are_read_and_written_only_beside_the_object() {
+async fn secrets_are_read_and_written_only_in_the_objects_namespace() {
     let rig = TenantRig::with_objects().await;
     let password = rig.secret("t-app-rocketmq-user").remove("password");
     assert_eq!(rig.account("t-app").info.password, password);
@@ -111,7 +111,7 @@ async fn secrets_are_read_and_written_only_beside_the_object() {
 }
 
 #[tokio::test]
-async fn a_deleted_namespace_takes_only_what_its_objects_say() {
+async fn deleting_a_namespace_respects_the_deletion_policies_of_its_objects() {
     let rig = TenantRig::with_objects().await;
     rig.delete_namespace();
     rig.reconcile().await;
@@ -136,7 +136,7 @@ async fn a_withdrawn_grant_revokes_users_and_deletes_no_topic() {
 }
 
 #[tokio::test]
-async fn objects_that_cannot_be_seen_are_not_deleted_ones() {
+async fn objects_that_the_operator_cannot_see_are_not_treated_as_deleted() {
     let mut rig = TenantRig::with_objects().await;
     rig.restart(&["shop"]).await;
     rig.reconcile().await;
@@ -162,7 +162,7 @@ async fn objects_that_cannot_be_seen_are_not_deleted_ones() {
 }
 
 #[tokio::test]
-async fn the_objects_of_a_tenant_count_when_its_first_list_is_complete() {
+async fn a_tenants_objects_take_effect_once_its_first_list_is_complete() {
     let rig = TenantRig::new(json!({})).await;
     rig.apply(TOPICS, "t-a", json!({}));
     let cache = &rig.shared.context.metadata;
@@ -189,7 +189,7 @@ async fn a_change_reaches_the_controller_of_its_cluster() {
 }
 
 #[tokio::test]
-async fn a_status_tells_nothing_about_other_namespaces() {
+async fn a_status_reveals_nothing_about_other_namespaces() {
     let rig = TenantRig::new(json!({})).await;
     let message = |name: &str| rig.status(TOPICS, name)["conditions"][0]["message"].take();
     rig.apply("rockettopics", "orders", json!({}));
@@ -223,7 +223,7 @@ async fn a_status_tells_nothing_about_other_namespaces() {
 }
 
 #[tokio::test]
-async fn a_user_that_asks_for_too_much_gets_the_rest() {
+async fn a_user_that_requests_too_much_gets_only_the_allowed_permissions() {
     let rig = TenantRig::new(json!({})).await;
     let spec = json!({"superUser": true, "consume": ["t-*", "*"]});
     rig.apply(USERS, "t-app", spec);
@@ -307,7 +307,7 @@ async fn a_tenant_keeps_its_user_when_the_record_is_lost_and_can_renew_it() {
 }
 
 #[tokio::test]
-async fn a_topic_counts_against_the_quota_until_the_brokers_lose_it() {
+async fn a_topic_counts_against_the_quota_until_it_is_deleted_from_the_brokers() {
     let rig = TenantRig::new(json!({"topics": 1, "queues": 4})).await;
     rig.apply(TOPICS, "t-a", json!({"queues": 2, "whenDeleted": "Delete"}));
     rig.apply(TOPICS, "t-b", json!({"queues": 1}));
@@ -359,7 +359,7 @@ async fn one_more_topic_of_a_tenant_costs_one_more_write() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_user_with_an_unusable_secret_loses_what_its_tenant_loses() {
+async fn a_narrowed_grant_applies_to_a_user_with_an_unusable_secret() {
     let rig = TenantRig::new(json!({})).await;
     rig.apply(USERS, "t-b-app", json!({"publish": ["t-*", "t-b-*"]}));
     rig.reconcile().await;
@@ -396,7 +396,7 @@ async fn a_renewed_user_whose_object_is_late_is_not_taken_over() {
 }
 
 #[tokio::test]
-async fn an_unreadable_object_keeps_its_claim_and_gets_no_new_one() {
+async fn an_unreadable_object_keeps_its_share_of_the_quota_but_gets_no_new_one() {
     let rig = TenantRig::new(json!({"topics": 1})).await;
     rig.apply(TOPICS, "t-a", json!({"future": true}));
     rig.apply(TOPICS, "t-b", json!({}));
@@ -470,7 +470,7 @@ async fn a_mistake_in_the_entry_of_a_tenant_revokes_nothing() {
 }
 
 #[tokio::test]
-async fn queues_count_against_the_quota_until_the_brokers_lose_them() {
+async fn queues_count_against_the_quota_until_they_are_removed_from_the_brokers() {
     let rig = TenantRig::new(json!({"queues": 6})).await;
     rig.apply(TOPICS, "t-a", json!({"queues": 5}));
     rig.reconcile().await;

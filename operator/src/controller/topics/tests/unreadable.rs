@@ -15,7 +15,7 @@ fn add_unknown_field(fake: &FakeKube, plural: &str, name: &str) {
 }
 
 #[tokio::test]
-async fn a_younger_object_changes_neither_the_topic_nor_the_accounts() {
+async fn a_younger_object_cannot_take_over_from_an_unreadable_one() {
     let (fake, memory, shared) = setup_with_user().await;
     let renewed = json!({"passwordRenewal": {"generation": 2}});
     apply(&fake, USERS, "billing", spec(renewed));
@@ -53,7 +53,7 @@ async fn an_ordered_topic_keeps_its_groups() {
 }
 
 #[tokio::test]
-async fn a_topic_goes_with_its_object_only_if_that_has_said_so_all_along() {
+async fn a_topic_is_deleted_with_an_unreadable_object_only_if_the_policy_was_always_delete() {
     for (readable, unreadable, stays) in [
         ("Delete", json!("Delete"), false),
         ("Delete", json!("Retain"), true),
