@@ -209,7 +209,7 @@ run_stages() {
         step "clippy" cargo clippy --workspace --all-targets --locked -- -D warnings
         step "clippy of the system tests" cargo clippy --workspace --test clients --test containers --test health --test e2e --test upstream --locked -- -D warnings
         step "clippy without the simulation" cargo clippy -p runtime --features tokio --locked -- -D warnings
-        step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked --quiet
+        step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --document-private-items --locked --quiet
         if command -v promtool apt-get >/dev/null; then step "alert rules" tests/alerts/run.sh # either promtool or apt-get is enough
         else skip "alert rules" "no promtool on this machine"; fi
         step "chart, scripts, workflows, book, licences" tests/lint.sh

@@ -40,17 +40,19 @@ spec:
     schema:
       openAPIV3Schema:
         description: >-
-          A backup of all broker groups of a RocketCluster. A new cluster can begin with
-          it (bootstrap.restore.backup).
+          An on-demand backup of all broker groups of a RocketCluster. To restore it,
+          create a new cluster that names it in bootstrap.restore.backup.
         properties:
           spec:
             description: A backup of all broker groups of a RocketCluster.
             properties:
               clusterRef:
-                description: The RocketCluster, in the same namespace. It must have broker.backup.
+                description: |-
+                  The RocketCluster to back up. It must be in the same namespace, and must have
+                  spec.broker.backup set.
                 properties:
                   name:
-                    description: The name of a RocketCluster in the namespace of this object.
+                    description: The name of a RocketCluster in the same namespace as this resource.
                     maxLength: 41
                     minLength: 1
                     type: string
@@ -59,8 +61,8 @@ spec:
                 type: object
               keep:
                 description: |-
-                  How long the backup is kept, for example 30d. Then the operator deletes this object.
-                  Default: for ever.
+                  How long the backup is kept, for example 30d. After this time, the operator deletes this
+                  RocketBackup. Default: forever.
                 maxLength: 8
                 pattern: ^(0|[1-9][0-9]*)[smhd]$
                 type: string
@@ -69,7 +71,7 @@ spec:
             type: object
             x-kubernetes-validations:
             - fieldPath: .keep
-              message: spec.keep must be longer than 0; without it, the backup is kept for ever
+              message: spec.keep must be greater than 0; to keep the backup forever, omit the field
               rule: "!has(self.keep) || !self.keep.startsWith('0')"
           status:
             default:
@@ -77,22 +79,22 @@ spec:
             description: The status of a backup, written by the operator.
             properties:
               brokerGroups:
-                description: One row for each broker group that is saved.
+                description: One entry for each broker group that has been backed up.
                 items:
                   description: The backup of a broker group.
                   properties:
                     name:
-                      description: The broker name.
+                      description: The broker name of the group.
                       type: string
                     pod:
-                      description: The pod that made it.
+                      description: The pod that created the group's backup.
                       type: string
                     sizeBytes:
-                      description: Its size.
+                      description: The size of the group's backup, in bytes.
                       format: int64
                       type: integer
                     time:
-                      description: The time whose state it has.
+                      description: The point in time that the group's backup captures.
                       format: date-time
                       type: string
                   required:
@@ -108,14 +110,14 @@ spec:
                 - name
                 x-kubernetes-list-type: map
               completedAt:
-                description: When it was complete.
+                description: The time at which the backup was completed.
                 format: date-time
                 type: string
               conditions:
                 default: []
                 description: |-
-                  Conditions: Ready, which is true when the backup is complete and otherwise says what is
-                  missing; and until then, Reconciling.
+                  The Ready condition is true when the backup is complete. Until then, its message says what
+                  is missing, and the Reconciling condition is also listed.
                 items:
                   properties:
                     lastTransitionTime:
@@ -145,24 +147,26 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               expiresAt:
-                description: When it may be deleted.
+                description: The time after which the backup may be deleted.
                 format: date-time
                 type: string
               observedGeneration:
                 description: |-
-                  The generation of the spec to which this status belongs; -1 until the operator has looked at
-                  it.
+                  The generation of the spec that this status describes. It is -1 until the operator has
+                  processed the resource.
                 format: int64
                 type: integer
               phase:
-                description: How far a backup is.
+                description: The progress of a backup.
                 enum:
                 - Running
                 - Completed
                 - Pending
                 type: string
               sizeBytes:
-                description: The sum of all broker groups. Other backups share most of it.
+                description: |-
+                  The total size of the backup across all broker groups, in bytes. Most of this data is shared
+                  with other backups.
                 format: int64
                 type: integer
             type: object

@@ -22,7 +22,7 @@ spec:
     - jsonPath: .status.conditions[?(@.type=="Ready")].status
       name: Ready
       type: string
-    - description: broker groups that have the consumer group as requested
+    - description: broker groups on which the consumer group matches its spec
       jsonPath: .status.readyBrokerGroups
       name: Groups
       type: integer
@@ -36,16 +36,18 @@ spec:
     name: v1beta1
     schema:
       openAPIV3Schema:
-        description: A consumer group of a RocketCluster. It exists on every broker group.
+        description: >-
+          A consumer group of a RocketCluster. The operator creates it on every broker
+          group.
         properties:
           spec:
             description: A consumer group of a RocketCluster.
             properties:
               broadcasting:
-                description: "Whether its consumers may use the broadcasting mode. Default: true for a new group."
+                description: "Whether the group's consumers may use broadcasting mode. Default: true for a new group."
                 type: boolean
               clusterRef:
-                description: The RocketCluster. Cannot be changed.
+                description: The RocketCluster in which the consumer group is created. It cannot be changed.
                 properties:
                   name:
                     description: The name of the RocketCluster.
@@ -54,8 +56,8 @@ spec:
                     type: string
                   namespace:
                     description: |-
-                      Its namespace. Default: that of this object. A cluster in another one must have the
-                      namespace of this object in spec.tenants.
+                      The namespace of the RocketCluster. To use a cluster in another namespace, that cluster must
+                      list this resource's namespace in spec.tenants. Default: the namespace of this resource.
                     maxLength: 63
                     minLength: 1
                     pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
@@ -67,18 +69,18 @@ spec:
                 description: "Whether the group may consume. Default: true for a new group."
                 type: boolean
               group:
-                description: "The name of the consumer group. Default: metadata.name. Cannot be changed."
+                description: "The name of the consumer group in RocketMQ. It cannot be changed. Default: metadata.name."
                 maxLength: 255
                 minLength: 1
                 pattern: ^[%|a-zA-Z0-9_-]+$
                 type: string
               lite:
                 description: |-
-                  Makes this a group of lite consumers. Without this field, brokers keep the lite settings
-                  that the group has.
+                  Configures the group to consume lite topics. If you omit this field, the brokers keep the
+                  group's existing lite settings.
                 properties:
                   maxSubscriptionsPerClient:
-                    description: "Limit of the subscriptions of one client. Default: 2000."
+                    description: "The maximum number of lite topics to which one client may subscribe. Default: 2000."
                     format: int32
                     minimum: 1.0
                     type: integer
@@ -90,62 +92,73 @@ spec:
                     type: string
                   resetOnTakeover:
                     default: false
-                    description: >-
-                      Whether a client that takes an exclusive subscription over begins at the first
-                      message.
+                    description: |-
+                      If true, a client that takes over an exclusive subscription starts at the first message of
+                      the lite topic.
                     type: boolean
                   resetOnUnsubscribe:
                     default: false
-                    description: >-
-                      Whether the next subscriber begins at the first message after a client has
-                      unsubscribed.
+                    description: |-
+                      If true, after a client unsubscribes from a lite topic, the next subscriber starts at the
+                      first message.
                     type: boolean
                   topic:
-                    description: "The parent of the lite topics: the name in RocketMQ of a topic with messageType Lite."
+                    description: |-
+                      The RocketMQ name of the parent topic of the lite topics. The parent must have the
+                      messageType Lite.
                     maxLength: 127
                     minLength: 1
                     pattern: ^[%|a-zA-Z0-9_-]+$
                     type: string
                   wildcard:
                     default: false
-                    description: Whether clients get the messages of all lite topics, without subscriptions.
+                    description: |-
+                      If true, clients receive the messages of all lite topics of the parent without subscribing
+                      to them.
                     type: boolean
                 required:
                 - topic
                 type: object
               maxRetries:
                 description: |-
-                  After so many repetitions a message that fails goes to the dead-letter topic. Default: 16
-                  for a new group.
+                  The number of times that a failed message is redelivered before it is moved to the
+                  dead-letter topic. Default: 16 for a new group.
                 format: int32
                 maximum: 1000000.0
                 minimum: 0.0
                 type: integer
               ordered:
-                description: "Whether 5.x clients get the messages of a queue in order. Default: false for a new group."
+                description: |-
+                  Whether RocketMQ 5.x clients receive the messages of each queue in order. Default: false for
+                  a new group.
                 type: boolean
               quota:
                 description: |-
-                  Limits on each broker, for all members and topics together. `{}` removes all limits; without
-                  this field, brokers keep those that they have.
+                  Limits for the whole group across all its topics. Each broker enforces them separately. Set
+                  `quota: {}` to remove all limits. If you omit this field, the brokers keep the existing
+                  limits.
                 properties:
                   bytesOutPerSecond:
-                    description: Bytes a second that its consumers may get.
+                    description: The maximum number of bytes per second that the group's consumers may receive.
                     format: int64
                     minimum: 1.0
                     type: integer
                   connections:
-                    description: Connections that may consume.
+                    description: The maximum number of connections that may consume messages.
                     format: int64
                     minimum: 1.0
                     type: integer
                   messagesOutPerSecond:
-                    description: Messages a second that its consumers may get.
+                    description: >-
+                      The maximum number of messages per second that the group's consumers may
+                      receive.
                     format: int64
                     minimum: 1.0
                     type: integer
                   waitingPolls:
-                    description: Pulls and pops that may wait. A push consumer has one for each queue.
+                    description: |-
+                      The maximum number of pull and pop requests that may wait for messages at the same time. A
+                      push consumer keeps one such request open for each queue.
                     format: int64
                     minimum: 1.0
                     type: integer
@@ -153,8 +166,8 @@ spec:
                 x-kubernetes-map-type: atomic
               retryQueues:
                 description: |-
-                  Number of queues for messages that are repeated, in each broker group. Default: 1 for a new
-                  group.
+                  The number of retry queues in each broker group. Retry queues hold the messages that are
+                  waiting for redelivery. Default: 1 for a new group.
                 format: int32
                 maximum: 65536.0
                 minimum: 0.0
@@ -162,8 +175,8 @@ spec:
               whenDeleted:
                 default: Retain
                 description: |-
-                  Whether the group, its offsets, and its messages to be repeated are kept when this object is
-                  deleted.
+                  Whether the consumer group, its offsets and its retry messages are kept when this resource
+                  is deleted.
                 enum:
                 - Retain
                 - Delete
@@ -182,7 +195,9 @@ spec:
             properties:
               conditions:
                 default: []
-                description: "Conditions: Ready; and while they are true, Reconciling and Stalled."
+                description: |-
+                  The Ready condition is always reported. The Reconciling and Stalled conditions are listed
+                  only while they are true.
                 items:
                   properties:
                     lastTransitionTime:
@@ -212,26 +227,28 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               name:
-                description: The name in RocketMQ.
+                description: The name of the topic, consumer group or user in RocketMQ.
                 type: string
               observedGeneration:
                 description: |-
-                  The generation of the spec to which this status belongs; -1 until the operator has looked at
-                  it.
+                  The generation of the spec that this status describes. It is -1 until the operator has
+                  processed the resource.
                 format: int64
                 type: integer
               readyBrokerGroups:
-                description: The number of broker groups that have it as requested.
+                description: The number of broker groups on which this resource exists and matches its spec.
                 format: int32
                 type: integer
               totalBrokerGroups:
-                description: The number of broker groups, without one that is being removed.
+                description: >-
+                  The number of broker groups in the cluster, excluding a group that is being
+                  removed.
                 format: int32
                 type: integer
               whenDeleted:
                 description: |-
-                  What happens when this object is deleted. A change of spec.whenDeleted is in effect when it
-                  is here.
+                  The policy that applies when this resource is deleted. A change to spec.whenDeleted has
+                  taken effect once it appears here.
                 enum:
                 - Retain
                 - Delete
@@ -243,7 +260,7 @@ spec:
         title: RocketConsumerGroup
         type: object
         x-kubernetes-validations:
-        - message: "metadata.name is no name for a consumer group, which has no '.': set spec.group"
+        - message: "metadata.name is not a valid consumer group name, because it contains '.': set spec.group"
           rule: has(self.spec.group) || !self.metadata.name.contains('.')
         - message: "spec.group cannot be changed, because offsets do not move to another group: create another RocketConsumerGroup"
           rule: "(has(self.spec.group) ? self.spec.group : self.metadata.name) == (has(oldSelf.spec.group) ? oldSelf.spec.group : oldSelf.metadata.name)"

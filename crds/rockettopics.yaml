@@ -22,7 +22,7 @@ spec:
     - jsonPath: .status.conditions[?(@.type=="Ready")].status
       name: Ready
       type: string
-    - description: broker groups that have the topic as requested
+    - description: broker groups on which the topic matches its spec
       jsonPath: .status.readyBrokerGroups
       name: Groups
       type: integer
@@ -36,7 +36,7 @@ spec:
     name: v1beta1
     schema:
       openAPIV3Schema:
-        description: A topic of a RocketCluster. It exists on every broker group.
+        description: A topic of a RocketCluster. The operator creates it on every broker group.
         properties:
           spec:
             description: A topic of a RocketCluster.
@@ -48,7 +48,7 @@ spec:
                 - Compaction
                 type: string
               clusterRef:
-                description: The RocketCluster. Cannot be changed.
+                description: The RocketCluster in which the topic is created. It cannot be changed.
                 properties:
                   name:
                     description: The name of the RocketCluster.
@@ -57,8 +57,8 @@ spec:
                     type: string
                   namespace:
                     description: |-
-                      Its namespace. Default: that of this object. A cluster in another one must have the
-                      namespace of this object in spec.tenants.
+                      The namespace of the RocketCluster. To use a cluster in another namespace, that cluster must
+                      list this resource's namespace in spec.tenants. Default: the namespace of this resource.
                     maxLength: 63
                     minLength: 1
                     pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
@@ -68,15 +68,16 @@ spec:
                 type: object
               liteTopicExpiration:
                 description: |-
-                  A lite topic is removed so long after its last message, even if that is unread. It is
-                  rounded up to minutes, and at most 30d. 0s keeps them all. Default: 0s for a new topic.
+                  How long after its last message a lite topic is removed, even if that message has not been
+                  consumed. The value is rounded up to whole minutes, and the maximum is 30d. With 0s, lite
+                  topics never expire. Default: 0s for a new topic.
                 maxLength: 8
                 pattern: ^(0|[1-9][0-9]*)[smhd]$
                 type: string
               messageType:
                 description: |-
-                  The kind of messages, which 5.x clients and tools check. Lite makes the topic a parent of
-                  lite topics.
+                  The type of the topic's messages. RocketMQ 5.x clients and tools check this type. The type
+                  Lite makes the topic a parent of lite topics.
                 enum:
                 - Normal
                 - FIFO
@@ -87,13 +88,15 @@ spec:
                 - null
                 type: string
               orderPlacement:
-                description: Among which queues a message group gets its own.
+                description: The set of queues from which the queue of a message group is chosen.
                 enum:
                 - Cluster
                 - Broker
                 type: string
               permission:
-                description: "What clients may do. Default: ReadWrite for a new topic."
+                description: |-
+                  Whether clients may send to the topic, consume from it, or both. Default: ReadWrite for a
+                  new topic.
                 enum:
                 - ReadWrite
                 - ReadOnly
@@ -102,58 +105,61 @@ spec:
                 type: string
               queues:
                 description: |-
-                  Number of queues in each broker group. Default: 8 for a new topic. If it becomes smaller,
-                  consumers still read the other queues until their messages have expired.
+                  The number of queues in each broker group. If you reduce the number, consumers can still
+                  read the removed queues until their messages expire. Default: 8 for a new topic.
                 format: int32
                 maximum: 65536.0
                 minimum: 1.0
                 type: integer
               quota:
                 description: |-
-                  Limits on each broker, for all clients of the topic together. `{}` removes all limits;
-                  without this field, brokers keep those that they have.
+                  Limits for all clients of the topic together. Each broker enforces them separately. Set
+                  `quota: {}` to remove all limits. If you omit this field, the brokers keep the existing
+                  limits.
                 properties:
                   bytesInPerSecond:
-                    description: Bytes a second that producers may send.
+                    description: The maximum number of bytes per second that producers may send.
                     format: int64
                     minimum: 1.0
                     type: integer
                   bytesOutPerSecond:
-                    description: Bytes a second that consumers may get.
+                    description: The maximum number of bytes per second that consumers may receive.
                     format: int64
                     minimum: 1.0
                     type: integer
                   connections:
-                    description: Connections that may send or consume.
+                    description: The maximum number of connections that may send or consume messages.
                     format: int64
                     minimum: 1.0
                     type: integer
                   messagesInPerSecond:
-                    description: Messages a second that producers may send.
+                    description: The maximum number of messages per second that producers may send.
                     format: int64
                     minimum: 1.0
                     type: integer
                   messagesOutPerSecond:
-                    description: Messages a second that consumers may get.
+                    description: The maximum number of messages per second that consumers may receive.
                     format: int64
                     minimum: 1.0
                     type: integer
                   waitingPolls:
-                    description: Pulls and pops that may wait. A push consumer has one for each queue.
+                    description: |-
+                      The maximum number of pull and pop requests that may wait for messages at the same time. A
+                      push consumer keeps one such request open for each queue.
                     format: int64
                     minimum: 1.0
                     type: integer
                 type: object
                 x-kubernetes-map-type: atomic
               topic:
-                description: "The name of the topic. Default: metadata.name. Cannot be changed."
+                description: "The name of the topic in RocketMQ. It cannot be changed. Default: metadata.name."
                 maxLength: 127
                 minLength: 1
                 pattern: ^[%|a-zA-Z0-9_-]+$
                 type: string
               whenDeleted:
                 default: Retain
-                description: Whether the topic and its messages are kept when this object is deleted.
+                description: Whether the topic and its messages are kept when this resource is deleted.
                 enum:
                 - Retain
                 - Delete
@@ -178,7 +184,7 @@ spec:
               message: "topics that begin with %RETRY% or %DLQ% belong to consumer groups, and brokers create them: choose another name"
               rule: "!has(self.topic) || !(self.topic.startsWith('%RETRY%') || self.topic.startsWith('%DLQ%'))"
             - fieldPath: .topic
-              message: "this name belongs to a topic that brokers use themselves: choose another name"
+              message: "this name is reserved for a system topic that brokers use themselves: choose another name"
               rule: "!has(self.topic) || !(self.topic.startsWith('rmq_sys_') || self.topic.startsWith('RMQ_SYS_') || self.topic in ['TBW102', 'SCHEDULE_TOPIC_XXXX', 'BenchmarkTest', 'OFFSET_MOVED_EVENT', 'SELF_TEST_TOPIC', 'TRANS_CHECK_MAX_TIME_TOPIC'])"
           status:
             default:
@@ -187,7 +193,9 @@ spec:
             properties:
               conditions:
                 default: []
-                description: "Conditions: Ready; and while they are true, Reconciling and Stalled."
+                description: |-
+                  The Ready condition is always reported. The Reconciling and Stalled conditions are listed
+                  only while they are true.
                 items:
                   properties:
                     lastTransitionTime:
@@ -217,26 +225,28 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               name:
-                description: The name in RocketMQ.
+                description: The name of the topic, consumer group or user in RocketMQ.
                 type: string
               observedGeneration:
                 description: |-
-                  The generation of the spec to which this status belongs; -1 until the operator has looked at
-                  it.
+                  The generation of the spec that this status describes. It is -1 until the operator has
+                  processed the resource.
                 format: int64
                 type: integer
               readyBrokerGroups:
-                description: The number of broker groups that have it as requested.
+                description: The number of broker groups on which this resource exists and matches its spec.
                 format: int32
                 type: integer
               totalBrokerGroups:
-                description: The number of broker groups, without one that is being removed.
+                description: >-
+                  The number of broker groups in the cluster, excluding a group that is being
+                  removed.
                 format: int32
                 type: integer
               whenDeleted:
                 description: |-
-                  What happens when this object is deleted. A change of spec.whenDeleted is in effect when it
-                  is here.
+                  The policy that applies when this resource is deleted. A change to spec.whenDeleted has
+                  taken effect once it appears here.
                 enum:
                 - Retain
                 - Delete
@@ -248,7 +258,7 @@ spec:
         title: RocketTopic
         type: object
         x-kubernetes-validations:
-        - message: "metadata.name is no name for a topic, which has at most 127 characters and no '.': set spec.topic"
+        - message: "metadata.name is not a valid topic name, because it is longer than 127 characters or contains '.': set spec.topic"
           rule: >-
             has(self.spec.topic) || (size(self.metadata.name) <= 127 &&
             !self.metadata.name.contains('.'))

@@ -24,7 +24,7 @@ spec:
     - jsonPath: .status.conditions[?(@.type=="Ready")].status
       name: Ready
       type: string
-    - description: broker groups that have the user as requested
+    - description: broker groups on which the user matches its spec
       jsonPath: .status.readyBrokerGroups
       name: Groups
       type: integer
@@ -39,19 +39,20 @@ spec:
     schema:
       openAPIV3Schema:
         description: >-
-          A user of a RocketCluster, with permissions. The name and the password are in a
-          Secret.
+          A user of a RocketCluster, with its permissions. The operator writes the
+          username and the password to a Secret.
         properties:
           spec:
             description: A user of a RocketCluster.
             properties:
               bindingSecretRef:
                 description: |-
-                  The Secret that the operator writes for the application: username, password, addresses and
-                  certificates. Default: NAME-rocketmq-user.
+                  The Secret that the operator writes for the application. It contains the username, the
+                  password, the cluster's addresses and the certificates. Default: NAME-rocketmq-user, where
+                  NAME is the name of this resource.
                 properties:
                   name:
-                    description: The name of a Secret in the namespace of this object.
+                    description: The name of a Secret in the same namespace as this resource.
                     maxLength: 253
                     minLength: 1
                     pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
@@ -61,13 +62,13 @@ spec:
                 type: object
               clientCertificate:
                 description: |-
-                  Whether the Secret also has a client certificate, in tls.crt and tls.key. The cluster needs
-                  the operator's own CA.
+                  If true, the user's Secret also contains a client certificate, in tls.crt and tls.key. This
+                  requires a cluster whose certificates are issued by the operator's own CA.
                 type: boolean
               clusterRef:
                 description: |-
-                  The RocketCluster. It needs spec.security.authentication. Cannot be
-                  changed.
+                  The RocketCluster in which the user is created. The cluster must have
+                  spec.security.authentication set. The reference cannot be changed.
                 properties:
                   name:
                     description: The name of the RocketCluster.
@@ -76,8 +77,8 @@ spec:
                     type: string
                   namespace:
                     description: |-
-                      Its namespace. Default: that of this object. A cluster in another one must have the
-                      namespace of this object in spec.tenants.
+                      The namespace of the RocketCluster. To use a cluster in another namespace, that cluster must
+                      list this resource's namespace in spec.tenants. Default: the namespace of this resource.
                     maxLength: 63
                     minLength: 1
                     pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
@@ -87,8 +88,8 @@ spec:
                 type: object
               consume:
                 description: |-
-                  Topics that the user may consume, with a consumer group of consumerGroups. Names may end
-                  with *.
+                  The topics that the user may consume, using one of the groups in consumerGroups. A name that
+                  ends with `*` matches all topics with that prefix.
                 items:
                   maxLength: 255
                   minLength: 1
@@ -97,7 +98,9 @@ spec:
                 maxItems: 256
                 type: array
               consumerGroups:
-                description: Consumer groups that the user may use. Names may end with *.
+                description: |-
+                  The consumer groups that the user may use. A name that ends with `*` matches all groups with
+                  that prefix.
                 items:
                   maxLength: 255
                   minLength: 1
@@ -107,20 +110,23 @@ spec:
                 type: array
               passwordRenewal:
                 description: |-
-                  A new password, while the old one stays valid for some time. It comes with a new username
-                  in the Secret: NAME@GENERATION.
+                  Renews the user's password, while the old password stays valid for an overlap period. The
+                  new password comes with a new username of the form NAME@GENERATION, which is also written to
+                  the Secret.
                 properties:
                   generation:
                     default: 1
-                    description: A higher number than before begins a renewal.
+                    description: Increase this number to start a renewal.
                     format: int32
                     maximum: 1000.0
                     minimum: 1.0
                     type: integer
                   overlap:
                     description: |-
-                      The time that clients get to take over what is new; at most 90d. 0s revokes the old
-                      credential. Default: 7d for a password; 30d for each of the two waits of an authority.
+                      How long clients have to switch to the new credential. The maximum is 90d. With 0s, the old
+                      credential is revoked without a grace period. A CA renewal waits this long twice: before it
+                      starts to use the new CA, and before it stops trusting the old CA. Default: 7d for a
+                      password, 30d for a CA.
                     maxLength: 8
                     pattern: ^(0|[1-9][0-9]*)[smhd]$
                     type: string
@@ -132,18 +138,18 @@ spec:
                   rule: "!has(self.overlap) || [int(self.overlap.substring(0, size(self.overlap) - 1)) * {'s': 1, 'm': 60, 'h': 3600, 'd': 86400}[self.overlap.substring(size(self.overlap) - 1)]].all(s, s >= 0 && s <= 7776000)"
               passwordSecretRef:
                 description: |-
-                  A Secret of yours with the password. The operator waits for it, and never creates or changes
-                  it. Default: the operator makes a password.
+                  Your own Secret that contains the user's password. The operator waits until this Secret
+                  exists, and never creates or changes it. Default: the operator generates a password.
                 properties:
                   key:
                     default: password
-                    description: The key with the password.
+                    description: The key in the Secret that holds the password.
                     maxLength: 253
                     minLength: 1
                     pattern: ^[-._a-zA-Z0-9]+$
                     type: string
                   name:
-                    description: The name of a Secret in the namespace of this object.
+                    description: The name of a Secret in the same namespace as this resource.
                     maxLength: 253
                     minLength: 1
                     pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
@@ -153,15 +159,15 @@ spec:
                 type: object
               permissions:
                 description: |-
-                  Other permissions, one for each resource. It replaces what the lists above say about this
-                  resource.
+                  Additional permissions, with one entry for each resource. An entry replaces what publish,
+                  consume and consumerGroups grant for the same resource.
                 items:
                   description: A permission of a user.
                   properties:
                     actions:
-                      description: What is allowed or denied.
+                      description: The actions that the permission allows or denies.
                       items:
-                        description: An action, with upstream's name.
+                        description: An ACL action, named as in Apache RocketMQ.
                         enum:
                         - All
                         - Pub
@@ -177,21 +183,26 @@ spec:
                       type: array
                     decision:
                       default: Allow
-                      description: Of two permissions for a request, the more specific one decides.
+                      description: |-
+                        Whether the actions are allowed or denied. If two permissions match a request, the more
+                        specific permission applies.
                       enum:
                       - Allow
                       - Deny
                       type: string
                     resource:
                       description: |-
-                        Topic:name, Group:name or Cluster:name, with * at the end for all names that begin like
-                        this; or * for everything.
+                        The resource to which the permission applies, written as `Topic:name`, `Group:name` or
+                        `Cluster:name`. A name that ends with `*` matches all names with that prefix. A single `*`
+                        matches all resources.
                       maxLength: 262
                       minLength: 1
                       pattern: ^([*]|(Topic|Group|Cluster):[%|a-zA-Z0-9_-]*[*]?)$
                       type: string
                     sourceIps:
-                      description: "Addresses and networks (10.0.0.0/8) from which the permission counts. Default: all."
+                      description: |-
+                        The client IP addresses or networks to which the permission applies, such as 10.0.0.0/8.
+                        Default: all addresses.
                       items:
                         maxLength: 50
                         minLength: 1
@@ -209,8 +220,8 @@ spec:
                 x-kubernetes-list-type: map
               publish:
                 description: |-
-                  Topics to which the user may send. A name may end with *, for all topics that begin like
-                  this.
+                  The topics to which the user may send messages. A name that ends with `*` matches all topics
+                  with that prefix.
                 items:
                   maxLength: 255
                   minLength: 1
@@ -220,36 +231,38 @@ spec:
                 type: array
               quota:
                 description: |-
-                  Limits on each broker, for all topics together. `{}` removes all limits;
-                  without this field, brokers keep those that they have.
+                  Limits for the user across all topics. Each broker enforces them separately. Set `quota: {}`
+                  to remove all limits. If you omit this field, the brokers keep the existing limits.
                 properties:
                   bytesInPerSecond:
-                    description: Bytes a second that producers may send.
+                    description: The maximum number of bytes per second that producers may send.
                     format: int64
                     minimum: 1.0
                     type: integer
                   bytesOutPerSecond:
-                    description: Bytes a second that consumers may get.
+                    description: The maximum number of bytes per second that consumers may receive.
                     format: int64
                     minimum: 1.0
                     type: integer
                   connections:
-                    description: Connections that may send or consume.
+                    description: The maximum number of connections that may send or consume messages.
                     format: int64
                     minimum: 1.0
                     type: integer
                   messagesInPerSecond:
-                    description: Messages a second that producers may send.
+                    description: The maximum number of messages per second that producers may send.
                     format: int64
                     minimum: 1.0
                     type: integer
                   messagesOutPerSecond:
-                    description: Messages a second that consumers may get.
+                    description: The maximum number of messages per second that consumers may receive.
                     format: int64
                     minimum: 1.0
                     type: integer
                   waitingPolls:
-                    description: Pulls and pops that may wait. A push consumer has one for each queue.
+                    description: |-
+                      The maximum number of pull and pop requests that may wait for messages at the same time. A
+                      push consumer keeps one such request open for each queue.
                     format: int64
                     minimum: 1.0
                     type: integer
@@ -257,10 +270,10 @@ spec:
                 x-kubernetes-map-type: atomic
               superUser:
                 default: false
-                description: Whether the user may do everything.
+                description: If true, the user has all permissions.
                 type: boolean
               user:
-                description: "The name of the user. Default: metadata.name. Cannot be changed."
+                description: "The name of the user in RocketMQ. It cannot be changed. Default: metadata.name."
                 maxLength: 253
                 minLength: 1
                 pattern: ^[a-zA-Z0-9._-]+$
@@ -278,7 +291,9 @@ spec:
             description: The status of a topic, consumer group or user, written by the operator.
             properties:
               binding:
-                description: The Secret with all that an application needs, as servicebinding.io defines it.
+                description: |-
+                  The Secret that contains everything an application needs to connect, in the format that
+                  servicebinding.io defines.
                 properties:
                   name:
                     description: The name of the Secret.
@@ -288,7 +303,9 @@ spec:
                 type: object
               conditions:
                 default: []
-                description: "Conditions: Ready; and while they are true, Reconciling and Stalled."
+                description: |-
+                  The Ready condition is always reported. The Reconciling and Stalled conditions are listed
+                  only while they are true.
                 items:
                   properties:
                     lastTransitionTime:
@@ -318,20 +335,26 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               credentials:
-                description: The accounts that all brokers had when the user was last ready.
+                description: |-
+                  The user's accounts on the brokers, as of the last time that the user was ready. A user has
+                  two accounts during a password renewal.
                 properties:
                   previousUsername:
-                    description: The account from before a renewal, while it is still valid.
+                    description: |-
+                      The username of the account that was used before the last password renewal. It is shown only
+                      while that account is still valid.
                     type: string
                   since:
-                    description: Since when it is there. The overlap of a renewal begins at this time.
+                    description: |-
+                      The time at which the current account was written to the Secret. The overlap period of a
+                      password renewal starts at this time.
                     format: date-time
                     type: string
                   uid:
-                    description: The uid of the object that gave them their passwords.
+                    description: The UID of the RocketUser that set the passwords of these accounts.
                     type: string
                   username:
-                    description: The account in the Secret.
+                    description: The username of the current account, which is stored in the Secret.
                     type: string
                 required:
                 - since
@@ -339,20 +362,22 @@ spec:
                 - username
                 type: object
               name:
-                description: The name in RocketMQ.
+                description: The name of the topic, consumer group or user in RocketMQ.
                 type: string
               observedGeneration:
                 description: |-
-                  The generation of the spec to which this status belongs; -1 until the operator has looked at
-                  it.
+                  The generation of the spec that this status describes. It is -1 until the operator has
+                  processed the resource.
                 format: int64
                 type: integer
               readyBrokerGroups:
-                description: The number of broker groups that have it as requested.
+                description: The number of broker groups on which this resource exists and matches its spec.
                 format: int32
                 type: integer
               totalBrokerGroups:
-                description: The number of broker groups, without one that is being removed.
+                description: >-
+                  The number of broker groups in the cluster, excluding a group that is being
+                  removed.
                 format: int32
                 type: integer
             type: object
@@ -363,9 +388,9 @@ spec:
         x-kubernetes-validations:
         - message: "spec.user cannot be changed, because clients sign in with it: create another RocketUser"
           rule: "(has(self.spec.user) ? self.spec.user : self.metadata.name) == (has(oldSelf.spec.user) ? oldSelf.spec.user : oldSelf.metadata.name)"
-        - message: "admin and rocketcluster are users of the RocketCluster itself: choose another name with spec.user"
+        - message: "the user names admin and rocketcluster are reserved for the RocketCluster itself: choose another name with spec.user"
           rule: "!((has(self.spec.user) ? self.spec.user : self.metadata.name).matches('^(admin|rocketcluster(-[0-9]+)?)$'))"
-        - message: "spec.passwordSecretRef names the Secret that the operator writes: give one of the two another name"
+        - message: "spec.passwordSecretRef names the Secret that the operator writes: use different names for the password Secret and the binding Secret"
           rule: "!has(self.spec.passwordSecretRef) || self.spec.passwordSecretRef.name != (has(self.spec.bindingSecretRef) ? self.spec.bindingSecretRef.name : self.metadata.name + '-rocketmq-user')"
     served: true
     storage: true

@@ -59,7 +59,8 @@ impl Drop for Process {
     }
 }
 
-/// The name servers `n0`, `n1` and, with failover, `n2`; the brokers `b0`, `b1` and so on; the console.
+/// The name servers `n0`, `n1` and, with failover, `n2`; the brokers `b0`, `b1` and so on; the
+/// console.
 struct Cluster {
     processes: BTreeMap<String, Process>,
     name_servers: String,

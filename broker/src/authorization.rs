@@ -43,7 +43,7 @@ use crate::request_error::RequestError;
 pub(crate) const PRINCIPAL_ADDRESS: &str = "principalAddress";
 /// The ext field of a forwarded request that has the original client's user name.
 pub(crate) const PRINCIPAL_USER: &str = "principalUser";
-/// Topics in which messages wait for the topic in their `REAL_TOPIC`.
+/// Topics that hold messages until they are delivered to the topic in their `REAL_TOPIC` property.
 const WAITING_TOPICS: [&str; 5] = [
     SCHEDULE_TOPIC,
     store::TIMER_TOPIC,
@@ -63,7 +63,7 @@ const MAX_LOGGED_NAMES: usize = 8;
 /// Interval in which the files with accounts are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Limit on the audit log lines about denied requests per second. Further denials are only counted,
-/// so that nobody can fill the disk with them.
+/// so that nobody can fill the disk by sending forbidden requests.
 const LINES_PER_SECOND: u32 = 100;
 
 /// Decides who may send which request.
@@ -155,8 +155,9 @@ impl Authorizer {
 
     /// Maps the resources that a request names to the resources on which permissions are granted.
     ///
-    /// A retry topic is replaced by the group that owns it and the topic that this group pops.
-    /// Reading a [shared topic](is_shared_topic) requires a super user.
+    /// A retry topic is replaced by the group that owns it and the topic that this group pops. A
+    /// reply topic that is open to all accounts is dropped. Reading a [shared
+    /// topic](is_shared_topic) requires a super user.
     fn resolve<'a>(
         &self,
         code: i32,
@@ -165,9 +166,11 @@ impl Authorizer {
         let requested_resources = std::mem::take(&mut permissions.resources);
         let mut requesting_group: Option<Cow<'a, str>> = None;
 
-        // Iterate backwards, because a request names a group after its topics.
+        // The owner of an ambiguous retry topic depends on the requesting group. A request lists
+        // its group after its topics, so iterate backwards to see the group first. The order is
+        // restored after the loop.
         for requested in requested_resources.into_iter().rev() {
-            let is_replaced = match requested.kind {
+            let needs_own_permission = match requested.kind {
                 AclResourceType::Topic => {
                     let is_retry_topic = self.require_retry_topic_owner(
                         &mut permissions,
@@ -175,10 +178,12 @@ impl Authorizer {
                         requesting_group.as_deref(),
                         requested.actions,
                     );
-                    is_retry_topic || self.is_open_reply_topic(code, &requested.name)
+                    !is_retry_topic && !self.is_open_reply_topic(code, &requested.name)
                 }
                 AclResourceType::Group => {
-                    // A new group must not take over the retry topic of another group.
+                    // The retry topic of a group that does not exist yet may have the same name as
+                    // the pop retry topic of another group. Require the permissions of that topic's
+                    // owner, so that the new group cannot take it over.
                     if self.metadata.groups.find(&requested.name).is_none() {
                         let retry_topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{}", requested.name);
                         self.require_retry_topic_owner(
@@ -189,11 +194,11 @@ impl Authorizer {
                         );
                     }
                     requesting_group = Some(requested.name.clone());
-                    false
+                    true
                 }
-                AclResourceType::Cluster => false,
+                AclResourceType::Cluster => true,
             };
-            if !is_replaced {
+            if needs_own_permission {
                 permissions.resources.push(requested);
             }
         }
@@ -217,7 +222,8 @@ impl Authorizer {
             return false;
         };
 
-        // The permission to consume includes sending to the retry topic.
+        // Consumers send failed messages to their retry topic, so sending to it requires only the
+        // permission to consume.
         let actions = match requested_actions {
             AclActionSet::PUB => AclActionSet::SUB,
             other => other,
@@ -237,7 +243,8 @@ impl Authorizer {
         true
     }
 
-    /// Every account may reply through the cluster's reply topic, as in 4.9.
+    /// Whether this request is a reply through the cluster's reply topic, which every account of
+    /// `plain_acl.yml` may send, as in RocketMQ 4.9.
     fn is_open_reply_topic(&self, code: i32, topic: &str) -> bool {
         let is_reply = matches!(
             code,
@@ -248,7 +255,7 @@ impl Authorizer {
             && topic.strip_suffix("_REPLY_TOPIC") == Some(&*self.cluster_name)
     }
 
-    /// Authenticates the sender of a request with this code (0 for a gRPC call).
+    /// Authenticates the sender of a request. `code` is the request code, or 0 for a gRPC call.
     ///
     /// `is_signed` checks the request's signature against a secret. If the caller is the same as
     /// `previous`, that principal is returned again, so that it keeps its permission cache.
@@ -269,7 +276,10 @@ impl Authorizer {
             user,
         } = caller;
 
-        // An address in a whitelist of `plain_acl.yml` is trusted to name its account.
+        // Authorize a request that needs no permissions, which checks only the caller's identity.
+        // If a whitelist exempts the request, `verify` is not called and `is_verified` keeps its
+        // initial value: with `plain_acl.yml`, a whitelisted address is trusted to name its
+        // account.
         let mut is_verified = self.is_plain();
         let mut unused_signature_check = Some(is_signed);
         let verify = |secret: &SigningKey| {
@@ -290,18 +300,18 @@ impl Authorizer {
         if !self.is_plain()
             && let Some(is_signed) = unused_signature_check
         {
-            // The request needs no user, so its signature has not been checked, but it may name
-            // one.
+            // With RocketMQ 5.3's ACL, an exempt request may still name a user. Check its signature
+            // now, so that the principal gets that user only if the signature is valid.
             is_verified = self.metadata.users.authenticate(user, is_signed).is_ok();
         }
 
         let verified_user = user.filter(|name| is_verified && !name.is_empty());
-        let is_same = |principal: &&Principal| {
+        let is_same_caller = |principal: &&Principal| {
             principal.address == address
                 && principal.user() == verified_user
                 && principal.has_current_quota()
         };
-        Ok(match previous.filter(is_same) {
+        Ok(match previous.filter(is_same_caller) {
             Some(principal) => principal.clone(),
             None => self.principal(protocol, address, verified_user),
         })
@@ -328,45 +338,54 @@ impl Authorizer {
     }
 
     fn quota_of(&self, user: Option<&str>) -> Option<Arc<QuotaLimiter>> {
-        let user = user.filter(|_| !self.is_plain())?;
+        // The accounts of `plain_acl.yml` have no quotas.
+        if self.is_plain() {
+            return None;
+        }
+        let user = user?;
         self.metadata.users.find(user)?.quota.clone()
     }
 
-    /// Counts and logs a denial, and returns the error to respond with.
+    /// Counts and logs a denial, and returns the error to respond with. `denied_code` is 0 for a
+    /// gRPC call. `subject` names the requested resources in the audit log.
     #[cold]
     fn refuse(
         &self,
         caller: ClaimedCallerIdentity<'_>,
-        refused_code: i32,
-        named: &str,
+        denied_code: i32,
+        subject: &str,
         denied: AclAccessDenied,
     ) -> RequestError {
         self.denials().count(&denied);
-        let code = match (self.is_plain(), caller.protocol) {
+
+        // RocketMQ 4.9, whose ACL is `plain_acl.yml`, responds to a denied request with
+        // `SYSTEM_ERROR`.
+        let error_code = match (self.is_plain(), caller.protocol) {
             (true, ClientProtocol::Remoting) => response_code::SYSTEM_ERROR,
             _ => response_code::NO_PERMISSION,
         };
-        let refusal = RequestError {
+        let error = RequestError {
             is_failed_sign_in: matches!(
                 denied,
                 AclAccessDenied::Unknown(_)
                     | AclAccessDenied::Signature(_)
                     | AclAccessDenied::Disabled(_)
             ),
-            ..RequestError::new(code, denied.to_string())
+            ..RequestError::new(error_code, denied.to_string())
         };
-        let what = match refused_code {
+
+        let request_name = match denied_code {
             0 => "gRPC",
-            _ => request_code::name(refused_code),
+            _ => request_code::name(denied_code),
         };
         audit(
             caller.address,
             caller.user,
-            (what, refused_code),
-            named,
+            (request_name, denied_code),
+            subject,
             &Err(denied),
         );
-        refusal
+        error
     }
 }
 
@@ -482,7 +501,7 @@ impl Principal {
         })
     }
 
-    /// The client's address, also if another broker has forwarded its request.
+    /// The client's address, even if another broker has forwarded its request.
     pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
@@ -492,8 +511,8 @@ impl Principal {
         self.identity.as_ref()?.user.as_deref()
     }
 
-    /// Whether a request's forwarding marks are trusted. With access control, they are only if a
-    /// broker has signed the request on behalf of this client.
+    /// Whether to trust the fields that mark a request as forwarded. With access control, they are
+    /// trusted only if a broker has signed the request on behalf of this client.
     pub(crate) fn may_be_forwarded(&self) -> bool {
         let identity = self.identity.as_ref();
         identity.is_none_or(|identity| identity.protocol == ClientProtocol::Forwarded)
@@ -552,24 +571,30 @@ impl Principal {
     ) -> Result<(), RequestError> {
         let describe = || names_of(resources);
 
-        // The owner of a group name or retry topic can change without a new generation, so a
-        // decision about them must not be cached.
-        let is_stable = |requested: &RequestedAclResource<'_>| {
+        // Only a decision about a single ordinary topic is cached. For a group or a retry topic,
+        // the required permissions depend on who owns the retry topic, which can change without a
+        // new generation.
+        let is_ordinary_topic = |requested: &RequestedAclResource<'_>| {
             requested.kind == AclResourceType::Topic
                 && !requested.name.starts_with(RETRY_GROUP_TOPIC_PREFIX)
         };
         let topic = match resources {
-            // The cache is outside the memory budget, so it keeps no name that a topic cannot have.
-            [topic] if is_stable(topic) && topic.name.len() <= MAX_RETRY_TOPIC_BYTES => topic,
+            // The cache is outside the memory budget, so it must not keep a name that is longer
+            // than any real topic's.
+            [topic] if is_ordinary_topic(topic) && topic.name.len() <= MAX_RETRY_TOPIC_BYTES => {
+                topic
+            }
             _ => return self.check(code, || required_permissions(resources), describe),
         };
 
+        // The cache holds the last permission that was granted. On a miss, check the request and
+        // remember the permission.
         let generation_and_code = (identity.authorizer.generation(), code);
         let mut cached = identity.last_permitted.lock();
-        let is_same = |cached: &CachedPermission| {
+        let is_cache_hit = |cached: &CachedPermission| {
             cached.cache_key == generation_and_code && cached.resource == *topic
         };
-        if !cached.as_ref().is_some_and(is_same) {
+        if !cached.as_ref().is_some_and(is_cache_hit) {
             self.check(code, || required_permissions(resources), describe)?;
             let resource = RequestedAclResource {
                 name: Cow::Owned(topic.name.to_string()),
@@ -613,7 +638,8 @@ impl Principal {
         identity.authorizer.refuse(caller, code, subject, denied)
     }
 
-    /// Whether a request with this code could use the resource. No refusal is counted.
+    /// Whether a request with this code may use the resource. A denial is neither counted nor
+    /// logged.
     pub(crate) fn may(&self, code: i32, resource: RequestedAclResource<'_>) -> bool {
         let resources = [resource];
         self.decide(code, || required_permissions(&resources))
@@ -642,10 +668,10 @@ impl Principal {
         code: i32,
         topic: RequestedAclResource<'_>,
     ) -> Result<(), RequestError> {
-        self.check_hidden(code, &[topic])
+        self.check_without_revealing(code, &[topic])
     }
 
-    fn check_hidden(
+    fn check_without_revealing(
         &self,
         code: i32,
         resources: &[RequestedAclResource<'_>],
@@ -683,7 +709,10 @@ impl Principal {
             return Ok(None);
         };
 
-        // A message that waits for its real topic is withheld from consumers, but tools may read it.
+        // A waiting message (delayed, or part of an open transaction) is stored in an internal
+        // topic until it is delivered to its real topic. A tool may read it with the permission for
+        // the real topic or a light queue. It is withheld from a consumer, which asks only for
+        // `SUB`: the consumer needs the permission for the internal topic itself.
         let is_waiting = WAITING_TOPICS.contains(&&*record.topic_str());
         let is_withheld = is_waiting && actions == AclActionSet::SUB;
 
@@ -694,6 +723,7 @@ impl Principal {
         let is_allowed_by_light_queue =
             !is_withheld && store::light_queues(&queue_list).any(|(_, name)| permits(name));
 
+        // Unless a light queue gives access, check the record's topic and the group.
         if !is_allowed_by_light_queue {
             let real_topic = if is_waiting && !is_withheld {
                 record.property(property::REAL_TOPIC)
@@ -704,17 +734,19 @@ impl Principal {
             let mut resources = AclResources::new();
             resources.push(resource(AclResourceType::Topic, topic, actions));
             resources.extend(group.map(group_resource));
-            self.check_hidden(code, &resources)?;
+            self.check_without_revealing(code, &resources)?;
         }
         Ok(Some(bytes))
     }
 
     /// Adds this principal to a request that is forwarded to another broker.
-    pub(crate) fn name_in(&self, request: RemotingCommand) -> RemotingCommand {
-        name_client(request, self.address, self.user())
+    pub(crate) fn identify_in(&self, request: RemotingCommand) -> RemotingCommand {
+        identify_client_in(request, self.address, self.user())
     }
 
-    /// Returns the principal of the client on whose behalf this principal has forwarded a request.
+    /// Returns the principal of the client on whose behalf this principal, another broker, has
+    /// forwarded a request. `address` and `user` are the client's, as the forwarded request states
+    /// them.
     ///
     /// # Errors
     ///
@@ -724,22 +756,26 @@ impl Principal {
             return Ok(self.clone());
         };
 
-        let as_broker = || RequiredAclPermissions {
+        let broker_permissions = || RequiredAclPermissions {
             needs_admin: true,
             needs_super_user: true,
             ..RequiredAclPermissions::default()
         };
         let authorizer = &identity.authorizer;
         let broker_address = self.address;
-        // Neither a whitelist of request codes nor `authorizationEnabled=false` exempts from this.
+
+        // Check that the sender is a broker. With RocketMQ 5.3's ACL, ask the account directly,
+        // because `decide` would allow any request if its code is whitelisted or
+        // `authorizationEnabled=false`. The signature has already been checked.
         let decision = if authorizer.is_plain() {
-            self.decide(0, as_broker)
+            self.decide(0, broker_permissions)
         } else {
             let account = authorizer
                 .metadata
                 .users
                 .authenticate(self.user(), |_| true);
-            account.and_then(|account| account.authorize(broker_address.ip(), &as_broker()))
+            account
+                .and_then(|account| account.authorize(broker_address.ip(), &broker_permissions()))
         };
         decision.map_err(|denied| self.refuse(identity, 0, "a forwarded request", denied))?;
 
@@ -753,7 +789,7 @@ impl Principal {
 
 /// Adds a client's address and user to a request that is forwarded to another broker. They replace
 /// any values that the client has set itself.
-pub(crate) fn name_client(
+pub(crate) fn identify_client_in(
     request: RemotingCommand,
     address: SocketAddr,
     user: Option<&str>,
@@ -847,11 +883,13 @@ impl AclDenialLogThrottle {
     }
 }
 
-/// Writes an audit log line: who did what from where, and whether it was allowed.
+/// Writes an audit log line: who did what from where, and whether it was allowed. `what` and `code`
+/// are the request's name and code, and `subject` names its resources. Lines about denials are
+/// rate-limited.
 pub(crate) fn audit(
     from: SocketAddr,
     user: Option<&str>,
-    (what, request): (&str, i32),
+    (what, code): (&str, i32),
     subject: &str,
     decision: &Result<(), AclAccessDenied>,
 ) {
@@ -859,7 +897,7 @@ pub(crate) fn audit(
 
     let user = user.unwrap_or("-");
     let Err(denied) = decision else {
-        return tracing::info!(user, %from, what, code = request, on = subject, "audit: allowed");
+        return tracing::info!(user, %from, what, code, on = subject, "audit: allowed");
     };
 
     let now = Instant::now();
@@ -879,7 +917,7 @@ pub(crate) fn audit(
         user = quoted(user),
         %from,
         what,
-        code = request,
+        code,
         on = quoted(subject),
         known_user = !matches!(denied, AclAccessDenied::Unknown(_) | AclAccessDenied::Unsigned),
         left_out,

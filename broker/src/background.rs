@@ -5,9 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::service::{
-    Service, ServiceMode, ServiceNextStepSchedule, ServiceRunner, ServiceWakeupSignal,
-};
+use broker_core::service::{NextStep, Service, ServiceMode, ServiceRunner, ServiceWakeupSignal};
 use runtime::event_loop::EventLoop;
 
 use crate::master_services::{MasterOnlyServices, MasterServiceSupervisor};
@@ -30,9 +28,9 @@ impl Service for EventLoopWatchdog {
         &self.signal
     }
 
-    fn step(&mut self) -> ServiceNextStepSchedule {
+    fn step(&mut self) -> NextStep {
         self.event_loop.relieve();
-        ServiceNextStepSchedule::After(EVENT_LOOP_WATCH_INTERVAL)
+        NextStep::After(EVENT_LOOP_WATCH_INTERVAL)
     }
 }
 
@@ -95,11 +93,14 @@ impl BackgroundServices {
         self.timer_message_delivery.stop();
     }
 
-    /// Stops all services. `stop_replication` is called before the last step of the state log,
-    /// which then applies everything that has arrived. Blocks.
+    /// Stops all services. Blocks.
+    ///
+    /// `stop_replication` is called before the state log service stops, so that the last step of
+    /// that service applies every record that replication has brought.
     pub(crate) fn stop(&self, stop_replication: impl FnOnce()) {
         self.stop_appending();
-        // A former master's last batch may have been confirmed after its services had stopped.
+        // Save the delivery offsets of delayed messages again. On a former master, the last
+        // delivered batch may have been confirmed only after its services had stopped.
         self.state.schedule.persist();
         stop_replication();
         self.state_log.stop();

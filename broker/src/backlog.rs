@@ -15,9 +15,9 @@ use store::{MessageFilter, ReadError};
 const MAX_ENTRIES_PER_BACKLOG: i64 = 20_000;
 /// Limit on the ConsumeQueue entries read for a whole scrape or request: 20 MB.
 const MAX_ENTRIES: i64 = 1_000_000;
-/// One backlog may read the remainder of [`MAX_ENTRIES`] divided by this, so that some is left for
-/// all other backlogs.
-const SHARE_OF_REST: i64 = 50;
+/// One backlog may read at most one fiftieth of what is left of [`MAX_ENTRIES`], so that some
+/// entries are left for all other backlogs.
+const REMAINDER_DIVISOR: i64 = 50;
 /// Every backlog may read this many entries, which takes no longer than reading one.
 const MIN_ENTRIES_PER_BACKLOG: i64 = 64;
 
@@ -26,13 +26,14 @@ const MIN_ENTRIES_PER_BACKLOG: i64 = 64;
 pub(crate) struct Backlog {
     /// No matching message lies before this offset.
     pub(crate) first_offset: i64,
-    /// The number of matching messages, which is an estimate for a long range. Repeated scans of
-    /// such a range eventually reach its first matching message.
+    /// The number of matching messages. If the range is too long for one scan, this is an estimate.
+    /// Each further scan of such a range skips the excluded messages that were found at its start,
+    /// so it eventually reaches the first matching message.
     pub(crate) message_count: i64,
 }
 
 impl Backlog {
-    pub(crate) fn first_wanted_offset(self) -> Option<i64> {
+    pub(crate) fn first_matching_offset(self) -> Option<i64> {
         (self.message_count > 0).then_some(self.first_offset)
     }
 }
@@ -61,13 +62,15 @@ impl<'a> BacklogScanner<'a> {
             .unwrap_or(SubscriptionFilter::All)
     }
 
-    /// Counts the messages in `offsets` that match `filter`. May read from disk.
+    /// Counts the messages in `offsets` that match `filter`. If the range is too long for one scan,
+    /// the count is extrapolated from its first entries. May read from disk.
     pub(crate) fn scan(
         &self,
         (topic, queue_id): (&str, i32),
         filter: &SubscriptionFilter,
         offsets: Range<i64>,
     ) -> Result<Backlog, ReadError> {
+        // Without a tag filter, every message matches and nothing has to be read.
         let tag_hashes = match filter.as_filter() {
             MessageFilter::Tags(hashes) if !offsets.is_empty() => hashes,
             _ => {
@@ -78,15 +81,18 @@ impl<'a> BacklogScanner<'a> {
             }
         };
 
+        // Start at the first message that still exists, and take a share of the scanner's remaining
+        // entries.
         let store = &self.broker.store;
         let start = store
             .min_offset(topic, queue_id)
             .clamp(offsets.start, offsets.end);
-        let max_entries = (self.remaining_entries.get() / SHARE_OF_REST)
+        let max_entries = (self.remaining_entries.get() / REMAINDER_DIVISOR)
             .clamp(MIN_ENTRIES_PER_BACKLOG, MAX_ENTRIES_PER_BACKLOG);
 
-        // Skip the run of excluded messages that an earlier scan has found, if its last entry is
-        // unchanged.
+        // An earlier scan may have found that the range begins with a run of messages that the
+        // filter excludes. Skip that run, provided that its last entry still points to the same log
+        // position. It does not if the topic was recreated or the log was truncated.
         let runs = &self.broker.clients.filtered_runs;
         let key = FilteredRunKey::new(topic, queue_id, tag_hashes, start);
         let mut scan_start = start;
@@ -94,20 +100,22 @@ impl<'a> BacklogScanner<'a> {
             let last_excluded = store.query_consume_queue(topic, queue_id, run.queue_offset, 1)?;
             if last_excluded
                 .first()
-                .is_some_and(|entry| entry.0 == run.phy_offset)
+                .is_some_and(|&(phy_offset, ..)| phy_offset == run.phy_offset)
             {
                 scan_start = offsets.end.min(run.queue_offset + 1);
             }
         }
 
-        let count = max_entries.min(offsets.end - scan_start);
+        let entry_count = max_entries.min(offsets.end - scan_start);
         self.remaining_entries
-            .set(self.remaining_entries.get() - count);
-        let entries = store.query_consume_queue(topic, queue_id, scan_start, count as usize)?;
+            .set(self.remaining_entries.get() - entry_count);
+        let entries =
+            store.query_consume_queue(topic, queue_id, scan_start, entry_count as usize)?;
         let matches = entries.iter().map(|(_, _, tag)| tag_hashes.contains(tag));
         let backlog = estimate(scan_start..offsets.end, matches);
 
-        // If the range is too long for one scan, remember the excluded run for the next scan.
+        // If the range is too long for one scan, remember where its leading run of excluded
+        // messages ends, so that the next scan continues from there.
         let excluded = &entries[..(backlog.first_offset - scan_start) as usize];
         if let Some(&(phy_offset, ..)) = excluded.last()
             && offsets.end - start > max_entries

@@ -74,8 +74,8 @@ const TICK: Duration = Duration::from_secs(1);
 /// While the disk is slow, responses to sends that wait for no flush are delayed for at most this
 /// long. Clients give up after 3 s.
 const MAX_ACK_HOLD: Duration = Duration::from_secs(1);
-/// The minimum time that slaves get at shutdown to copy the end of the log, even if one of them has
-/// used up the grace period.
+/// At shutdown, slaves get at least this long to copy the end of the log, even if waiting for them
+/// has already used up the grace period.
 const MIN_LAST_DRAIN: Duration = Duration::from_secs(1);
 const EXPIRE_CLIENTS_INTERVAL: Duration = Duration::from_secs(10);
 /// A connection that leaves more output than this unread is no longer read from.
@@ -205,8 +205,9 @@ async fn persist_metadata(state: &BrokerState) {
     state.metadata.groups.persist();
 
     if !state.state_log.is_attached() {
-        // Wait for the files. Otherwise, after a crash, the files that another program has written
-        // would again be treated as newer than the log.
+        // The state does not come from the log yet, for example because another program has written
+        // the files. Wait until they are rewritten with this broker's checksum. Otherwise, after a
+        // crash, they would again look foreign and take precedence over the log.
         let writer = Arc::clone(&state.metadata.config_writer);
         let _ = runtime::task::spawn_blocking(move || writer.flush()).await;
     }
@@ -214,8 +215,9 @@ async fn persist_metadata(state: &BrokerState) {
 
 /// Warns if the store has messages of topics that `topics.json` lacks.
 fn warn_of_lost_topics(state: &BrokerState) {
-    // A slave copies topics from its master, and a dledger member may not know yet that their
-    // records are committed.
+    // Skip the brokers on which topics may be missing for now. A slave copies its topics from its
+    // master, and a dledger member may not know yet that the state records of its topics are
+    // committed.
     let settings = &state.node.settings;
     if settings.dledger.is_some() || settings.raw_config.broker_role == BrokerRole::Slave {
         return;
@@ -258,8 +260,8 @@ impl Broker {
         Self::start_on_disk(settings, clock, Arc::new(RealDisk)).await
     }
 
-    /// Like [`Self::start_with_clock`], with other file operations, so that tests can make them
-    /// fail.
+    /// Like [`Self::start_with_clock`], but the store uses the file operations of `disk`, which
+    /// tests can make fail.
     pub async fn start_on_disk(
         mut settings: BrokerSettings,
         clock: Arc<dyn Clock>,
@@ -267,6 +269,7 @@ impl Broker {
     ) -> Result<Arc<Self>, BrokerStartError> {
         runtime::descriptors::raise_limit();
 
+        // Check the settings, the accounts and the store before anything is changed.
         settings.resolve_advertised().await?;
         let tls = settings.tls()?;
         let (acl, users_to_migrate) = load_accounts(&settings, &tls)?;
@@ -286,8 +289,8 @@ impl Broker {
             match Self::assemble(settings, (tls, acl), clock, &store, addresses, &health) {
                 Ok(assembled) => assembled,
                 Err(error) => {
-                    // Close the store cleanly, so that the broker that had this directory before can use it
-                    // again.
+                    // Close the store cleanly, so that the broker that used this directory before
+                    // can open it again.
                     let _ = runtime::task::spawn_blocking(move || store.shutdown()).await;
                     return Err(error);
                 }
@@ -298,6 +301,7 @@ impl Broker {
         warn_of_lost_topics(state);
         persist_metadata(state).await;
 
+        // Start the services, and accept clients only after that.
         broker
             .start_threads(registration, ha_listener)
             .map_err(BrokerStartError::Thread)?;
@@ -317,8 +321,8 @@ impl Broker {
         Ok(broker)
     }
 
-    /// Builds a broker around its opened store, without starting its services. Also returns what
-    /// the registration thread needs.
+    /// Builds a broker around its opened store, without starting its services. Also returns the
+    /// inputs of the registration thread. For `access` and `addresses`, see [`build`].
     fn assemble(
         settings: BrokerSettings,
         access: (Arc<TlsContext>, Option<Arc<PlainAclManager>>),
@@ -427,12 +431,13 @@ impl Broker {
         http::HealthCheck::metrics(&*self.health)
     }
 
-    /// Creates the `users` that do not exist yet. Only a master can do this, so another broker
-    /// keeps trying until it is master or has received the master's users.
+    /// Creates those of the migrated `users` that do not exist yet. Only a master can create users,
+    /// so any other broker retries in the background until it is master or has received the users
+    /// from its master.
     fn add_missing_users(&self, users: Vec<AclUser>) {
         let state = Arc::clone(&self.state);
 
-        // Returns whether nothing is left to do.
+        // Returns true once all users exist.
         let try_add = move || {
             let manager = &state.metadata.users;
             if users
@@ -477,6 +482,7 @@ impl Broker {
         let memory = &self.state.node.memory;
         let authorizer = Authorizer::of(&self.state);
 
+        // A main port may also answer `GET /readyz`, but its VIP channel does not.
         let readiness = if is_vip_channel {
             None
         } else {
@@ -490,8 +496,8 @@ impl Broker {
                 u64::try_from(raw_config.server_channel_max_idle_time_seconds).unwrap_or(120),
             ),
             outbox_backpressure_bytes: OUTBOX_LIMIT,
-            // Responses that the memory budget has admitted must never exceed this limit, which
-            // closes the connection.
+            // Exceeding this limit closes the connection, so keep it above anything that the memory
+            // budget for responses can admit.
             outbox_hard_limit_bytes: defaults
                 .outbox_hard_limit_bytes
                 .max(2 * memory.responses.limit()),
@@ -527,8 +533,9 @@ impl Broker {
         self.spawn(run_housekeeping(Arc::clone(&self.state), self.stop.clone()));
     }
 
-    /// Refuses sends, waits for the slaves, unregisters, serves pulls for a while, and writes
-    /// everything to disk. Returns when all is done.
+    /// Shuts the broker down in order: refuses sends, hands over the master's role, unregisters,
+    /// keeps serving while clients move away, lets the slaves copy the log, and writes everything
+    /// to disk. Returns when all is done, or at once if a shutdown has already begun.
     pub async fn shutdown(self: &Arc<Self>) {
         let state = &self.state;
         if !state.node.enter(BrokerLifecyclePhase::Draining) {
@@ -539,6 +546,9 @@ impl Broker {
         // Hand over the master's role first, so that clients find a successor when this broker
         // unregisters.
         self.hand_over(deadline).await;
+
+        // If this broker is still master, nobody could take over, so requests need not wait for a
+        // successor.
         state
             .clients
             .forwarding
@@ -553,6 +563,7 @@ impl Broker {
         // Let the requests that wait for a slave get their responses.
         ha::drain(state, drain_deadline).await;
 
+        // Stop serving: time out the sends that still wait for a slave, and end all tasks.
         state.node.enter(BrokerLifecyclePhase::Stopped);
         state.pending_send_acks.give_up_replicated();
         self.stop.cancel();
@@ -561,7 +572,8 @@ impl Broker {
             let _ = task.await;
         }
 
-        // After the last append the log no longer grows, so a slave can copy all of it.
+        // Stop the services that append, and log the final state. The log then no longer grows, so
+        // a slave can copy all of it.
         let broker = Arc::clone(self);
         let last_append = runtime::task::spawn_blocking(move || {
             broker.background.stop_appending();
@@ -623,6 +635,7 @@ impl Broker {
             group.stop();
         }
 
+        // Write the metadata files.
         if self.state.node.config().export_light_queues {
             metadata.offsets.export_light_offsets();
             if let Err(error) = store.export_light_queues() {
@@ -657,9 +670,9 @@ async fn expire_polls(broker: Arc<BrokerState>, stop: CancellationToken) {
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            () = broker.suspended_polls.next_deadline() => {}
+            () = broker.suspended_polls.wait_for_deadline() => {}
         }
-        let expired = broker.suspended_polls.expired(Instant::now());
+        let expired = broker.suspended_polls.take_expired(Instant::now());
         if !expired.is_empty() {
             pull::resume(&broker, expired);
         }
@@ -670,7 +683,7 @@ async fn expire_polls(broker: Arc<BrokerState>, stop: CancellationToken) {
 async fn run_housekeeping(broker: Arc<BrokerState>, stop: CancellationToken) {
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-    let mut clients_expired_at = Instant::now();
+    let mut last_client_expiry = Instant::now();
 
     loop {
         tokio::select! {
@@ -700,11 +713,12 @@ async fn run_housekeeping(broker: Arc<BrokerState>, stop: CancellationToken) {
                 .release_held(confirm_offset, replicated_offset, cutoff);
         }
 
+        // After a burst of load, return the freed memory to the operating system.
         if broker.node.memory.has_calmed_down() {
             runtime::task::spawn_blocking(memory::allocator::trim);
         }
-        if now - clients_expired_at >= EXPIRE_CLIENTS_INTERVAL {
-            clients_expired_at = now;
+        if now - last_client_expiry >= EXPIRE_CLIENTS_INTERVAL {
+            last_client_expiry = now;
             processor::client_manage::expire_clients(&broker);
         }
     }
@@ -738,7 +752,7 @@ pub(crate) fn export_metadata(settings: BrokerSettings) -> Result<(), BrokerStar
         is_written.then_some(()).ok_or(BrokerStartError::Export)
     };
 
-    // Close the store also if the export fails.
+    // Close the store even if the export fails.
     let result = export();
     store.shutdown();
     result
@@ -760,8 +774,9 @@ pub(crate) fn start_background_services(
     services.start(&compaction)
 }
 
-/// Connects the store with the parts that wait for its messages and watermarks, or that keep files
-/// from being deleted.
+/// Registers the store's callbacks, which notify the parts that wait for its messages and
+/// watermarks, and decide which log files may be deleted. The callbacks hold only weak references,
+/// because the state owns the store.
 fn listen_to_store(
     state: &Arc<BrokerState>,
     compaction: &Arc<CompactionService>,
@@ -769,6 +784,7 @@ fn listen_to_store(
 ) {
     let store = &state.store;
 
+    // When a queue is loaded, tell the consumer offsets where it ends.
     let weak_state = Arc::downgrade(state);
     store.on_queue_loaded(Box::new(move |queue| {
         if let Some(state) = weak_state.upgrade() {
@@ -786,20 +802,23 @@ fn listen_to_store(
         }
     }));
 
+    // A log file may be deleted once no service needs the messages in its range. If one does, a
+    // slave asks its master to copy those messages to the end of the log.
     let weak_state = Arc::downgrade(state);
     let compaction = Arc::downgrade(compaction);
-    store.set_deletion_guard(Box::new(move |log| {
+    store.set_deletion_guard(Box::new(move |file_range| {
         let (Some(state), Some(compaction)) = (weak_state.upgrade(), compaction.upgrade()) else {
             return false;
         };
-        let can_release = state.schedule.can_release(log.end)
-            && state.timers.can_release(log.clone())
-            && transaction_check::can_release(&state, &log)
-            && compaction.can_release(&log)
-            && state.state_log.can_release(&log);
-        can_release || metadata_sync::request_release(&state, log)
+        let can_release = state.schedule.can_release(file_range.end)
+            && state.timers.can_release(file_range.clone())
+            && transaction_check::can_release(&state, &file_range)
+            && compaction.can_release(&file_range)
+            && state.state_log.can_release(&file_range);
+        can_release || metadata_sync::request_release(&state, file_range)
     }));
 
+    // When a watermark advances, send the new data to the slaves and respond to the waiting sends.
     let weak_state = Arc::downgrade(state);
     let ha = Arc::downgrade(ha);
     store.on_watermark(Box::new(move |marks| {
@@ -826,9 +845,9 @@ fn on_messages_arrived(state: &Arc<BrokerState>, arrivals: &[DispatchedMessage])
     state.timers.on_messages_arrived(arrivals);
     state
         .lite_subscriptions
-        .arrived(arrivals, &state.suspended_polls);
+        .mark_arrivals_ready(arrivals, &state.suspended_polls);
 
-    let woken = state.suspended_polls.arrived(&state.store, arrivals);
+    let woken = state.suspended_polls.take_matching(&state.store, arrivals);
     if woken.len() > MAX_INLINE_WAKEUPS {
         pull::resume_on_blocking_pool(state, woken);
     } else if !woken.is_empty() {
@@ -852,7 +871,8 @@ pub(crate) enum OnDamagedStateLog {
     Fail,
 }
 
-/// Creates the shared state from the opened store and the files in `config`.
+/// Creates the shared state from the opened store and the files in `config`, and applies the state
+/// log to it. Also returns the inputs of the registration thread.
 pub(crate) fn build(
     settings: BrokerSettings,
     (tls, acl): (Arc<TlsContext>, Option<Arc<PlainAclManager>>),
@@ -865,9 +885,15 @@ pub(crate) fn build(
     let config_writer = Arc::new(start_config_writer(&store)?);
     let stats = Arc::new(BrokerStatsManager::new(&raw_config.broker_cluster_name));
     let (registrar, registration) = NamesrvRegistrar::new();
-    let unlogged = Arc::<UnloggedMetadataChanges>::default();
+    let unlogged_changes = Arc::<UnloggedMetadataChanges>::default();
 
-    let metadata = load_metadata(&settings, config_writer, &clock, &registrar, &unlogged)?;
+    let metadata = load_metadata(
+        &settings,
+        config_writer,
+        &clock,
+        &registrar,
+        &unlogged_changes,
+    )?;
     let state_log = Arc::new(StateLog::new(
         Arc::clone(&store),
         Arc::clone(&metadata.offsets),
@@ -916,8 +942,9 @@ pub(crate) fn build(
         ha_port,
     });
     let config = node.config();
-    let writer = SendResponseEncoder::new(node.store_host(), &config.region_id, config.trace_on);
-    let acks = PendingSendAckTable::new(writer, Arc::clone(&node.metrics))
+    let response_encoder =
+        SendResponseEncoder::new(node.store_host(), &config.region_id, config.trace_on);
+    let acks = PendingSendAckTable::new(response_encoder, Arc::clone(&node.metrics))
         .with_elections(config.enable_controller_mode);
     let state = BrokerState::new(
         node,
@@ -929,8 +956,10 @@ pub(crate) fn build(
         Arc::new(timers),
     );
 
+    // The state log restores the offsets at which empty queues continue, so the queues of the
+    // services are loaded after it.
     system_queues::load_state_queue(&state.store)?;
-    load_state_log(&state, unlogged, on_damage)?;
+    load_state_log(&state, unlogged_changes, on_damage)?;
     system_queues::load_service_queues(&state.store)?;
     Ok((Arc::new(state), registration))
 }
@@ -973,8 +1002,11 @@ fn load_metadata(
         directory.join("messageRequestMode.json"),
         Arc::clone(&config_writer),
     )?;
-    let offsets =
-        ConsumerOffsetManager::load_of_two(&directory, raw_config.enable_lmq, Arc::clone(clock))?;
+    let offsets = ConsumerOffsetManager::load_newer_file(
+        &directory,
+        raw_config.enable_lmq,
+        Arc::clone(clock),
+    )?;
 
     Ok(BrokerMetadata {
         topics: Arc::new(topics),
@@ -1010,13 +1042,15 @@ fn start_config_writer(store: &MessageStore) -> Result<ConfigFileWriter, BrokerS
     }
 }
 
-/// Replaces the metadata that was loaded from the files with that of the state log, if the log has
-/// any.
+/// Applies the state log. Its metadata, if it has any, replaces the metadata that was loaded from
+/// the files. But if another program has written the topics or groups file, the tables from the
+/// files are kept.
 fn load_state_log(
     state: &BrokerState,
     unlogged: Arc<UnloggedMetadataChanges>,
     on_damage: OnDamagedStateLog,
 ) -> Result<(), BrokerStartError> {
+    // The log also records how far delayed messages have been delivered.
     let schedule = Arc::downgrade(&state.schedule);
     let timers = Arc::downgrade(&state.timers);
     state.state_log.on_progress(Box::new(move |progress| {
@@ -1028,6 +1062,7 @@ fn load_state_log(
         }
     }));
 
+    // `catch_up` applies the log's records. It tolerates a damaged record if `on_damage` says so.
     let log = &state.state_log;
     let tables = &state.metadata;
     let catch_up = || match log.catch_up() {
@@ -1040,17 +1075,20 @@ fn load_state_log(
 
     let settings = &state.node.settings;
     let is_foreign = |name| config_file::is_foreign(&settings.store_root.join("config").join(name));
-    // If another program has written the files, they take precedence. This does not apply to
-    // dledger: Apache's broker cannot have run on a Raft log, and one member's file must not
-    // overrule that log.
+    // Files that another program has written, such as Apache's broker, take precedence over the
+    // log. This does not apply to dledger: Apache's broker cannot have run on a Raft log, and one
+    // member's file must not overrule the log that all members share.
     if settings.dledger.is_none()
         && (is_foreign("topics.json")? || is_foreign("subscriptionGroup.json")?)
     {
-        // These tables are newer than the log. The other files may be older than it.
+        // Only the metadata tables are newer than the log. Other files, such as the offsets, may be
+        // older. So catch up now, while the tables are not part of the log's state yet. Then
+        // detach, so that the existing records do not replace the tables below.
         catch_up()?;
         log.detach(log.end_offset(), || {});
     }
 
+    // Make the tables part of the log's state, and apply the log to them.
     let other_credentials = settings
         .authentication
         .alternate_inner_credentials
@@ -1066,7 +1104,8 @@ fn load_state_log(
     catch_up()?;
 
     if !log.is_attached() {
-        // Save the offsets, so that from now on their file says which snapshots are newer than it.
+        // The state is detached from the log. Save the offsets now: their file records the current
+        // end of the log, so that a later start can tell which snapshots are newer than the file.
         state
             .metadata
             .offsets
@@ -1093,6 +1132,8 @@ struct RemotingPort {
 }
 
 impl ClientPortListeners {
+    /// Binds the remoting and gRPC ports, and those of each external listener. `listenPort` is
+    /// always bound; any other port is disabled if it is 0.
     fn bind(settings: &BrokerSettings) -> Result<Self, BrokerStartError> {
         let raw = &settings.raw_config;
         let address_of = |port| SocketAddr::new(settings.bind_address, port);
@@ -1162,8 +1203,11 @@ fn bind_remoting(
     Ok(local_address)
 }
 
-/// Reads `plain_acl.yml`. Returns its accounts if they are in force, and the users to create from
-/// them if they are being migrated.
+/// Reads `plain_acl.yml`. Returns the manager of its accounts if they are in force, and the users
+/// to create from the accounts if they are being migrated.
+///
+/// Also warns of access control settings that protect less than they seem to, and fails if they
+/// would silently drop the file's permissions.
 fn load_accounts(
     settings: &BrokerSettings,
     tls: &TlsContext,
@@ -1175,6 +1219,8 @@ fn load_accounts(
         );
     }
 
+    // If both ACL versions are enabled, the users of RocketMQ 5.3 apply and the file is ignored.
+    // Unless authorization is enabled too, no permissions would be checked at all.
     let is_plain_acl_ignored =
         raw.acl_enable && !raw.uses_plain_acl() && !raw.migrate_auth_from_v1_enabled;
     if is_plain_acl_ignored {

@@ -70,11 +70,13 @@ struct BrokerArgs {
 /// Runs the broker until SIGTERM or SIGINT. `args` begins with the program's name.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let parsed = jvm_args::read(args, installation::variable);
-    let line = match parsed.and_then(|line| line.expect_script(&["mqbroker", "mqproxy"])) {
-        Ok(line) => line,
+    let launcher_args = match parsed
+        .and_then(|launcher_args| launcher_args.expect_script(&["mqbroker", "mqproxy"]))
+    {
+        Ok(launcher_args) => launcher_args,
         Err(error) => return failed(&error.into()),
     };
-    let options = match BrokerArgs::try_parse_from(&line.args) {
+    let options = match BrokerArgs::try_parse_from(&launcher_args.args) {
         Ok(options) => options,
         Err(error) => {
             let _ = error.print();
@@ -89,7 +91,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     if options.health_check {
         return health::check();
     }
-    for warning in &line.warnings {
+    for warning in &launcher_args.warnings {
         eprintln!("warning: {warning}");
     }
     if options.keys {
@@ -98,7 +100,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 
     init_logging();
-    match run(options, &line) {
+    match run(options, &launcher_args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => failed(&error),
     }
@@ -124,20 +126,23 @@ pub fn init_logging() {
         .try_init();
 }
 
-/// Loads the configuration. Later sources take precedence: defaults, the file, the proxy's file,
-/// the environment, flags.
+/// Loads the configuration. Later sources take precedence: the defaults as changed by
+/// `set_defaults`, `NAMESRV_ADDR`, the broker's file, the proxy's file, system properties, the
+/// environment, and `-n`.
+///
+/// `sample_keys` stand in for the broker's file if `-c` named a sample file of Apache's image.
 ///
 /// Also returns the hash of the file and the warnings about its keys.
 fn load(
     options: &BrokerArgs,
-    line: &LauncherArgs,
+    launcher_args: &LauncherArgs,
     proxy: &ProxyConfig,
-    sample: &[(&str, &str)],
+    sample_keys: &[(&str, &str)],
     set_defaults: impl FnOnce(&mut BrokerConfig),
 ) -> Result<(BrokerConfig, String, Vec<BrokerConfigWarning>), config::broker::ConfigError> {
-    let properties = &line.properties;
+    let properties = &launcher_args.properties;
     let mut config = BrokerConfig {
-        grpc_server_port: if line.is_proxy_enabled {
+        grpc_server_port: if launcher_args.is_proxy_enabled {
             DEFAULT_GRPC_PORT
         } else {
             0
@@ -154,7 +159,7 @@ fn load(
             &address,
         )?;
     }
-    for (key, value) in sample {
+    for (key, value) in sample_keys {
         config.set(ConfigValueOrigin::Flag("-c"), key, value)?;
     }
 
@@ -170,7 +175,8 @@ fn load(
     }
     proxy.apply(&mut config)?;
 
-    // System properties give the disk ratios as fractions, but the keys take percentages.
+    // System properties give the disk ratios as fractions, but the keys take percentages. A value
+    // that is not a number is passed on unchanged, so that `set` rejects it.
     for (name, key) in DISK_RATIOS {
         if let Some(fraction) = properties.get(name) {
             let percent = fraction
@@ -256,7 +262,8 @@ pub fn embedded_settings(
     settings(&mut options, &line, set_defaults)
 }
 
-/// If `-c` names a sample file of Apache's image, removes the option and returns the file's keys.
+/// If `-c` names a sample file of Apache's image that does not exist here, removes the option and
+/// returns the keys and values that the file has in that image. Otherwise returns nothing.
 fn take_sample_config(options: &mut BrokerArgs) -> Vec<(&'static str, &'static str)> {
     let Some(path) = &options.config else {
         return Vec::new();
@@ -285,12 +292,14 @@ pub fn check_store(settings: &BrokerSettings) -> Result<(), UnwritablePath> {
         .as_deref()
         .map_or_else(|| root.join("commitlog"), storage::absolute);
 
-    // A start as root leaves files that another user cannot write.
+    // Check `config` and `lock` as well, because an earlier start as root may have left files that
+    // the current user cannot write.
     for path in [&root, &log, &root.join("config"), &root.join("lock")] {
         storage::check_writable(path)?;
     }
     tracing::info!("the store is in {}", root.display());
 
+    // In a container, warn if no volume covers the store or the commit log.
     let Some(mounts) = Mounts::of_container() else {
         return Ok(());
     };
@@ -314,21 +323,23 @@ pub fn check_store(settings: &BrokerSettings) -> Result<(), UnwritablePath> {
 /// Builds the broker's settings from all sources, and prints the warnings about them.
 fn settings(
     options: &mut BrokerArgs,
-    line: &LauncherArgs,
+    launcher_args: &LauncherArgs,
     set_defaults: impl FnOnce(&mut BrokerConfig),
 ) -> anyhow::Result<BrokerSettings> {
-    let proxy = ProxyConfig::load(line)?;
+    let proxy = ProxyConfig::load(launcher_args)?;
+
+    // Find the broker's file. Without `-c`, the proxy's configuration may name it.
     options.config = options
         .config
         .take()
         .or_else(|| proxy.broker_config_path.clone())
         .map(installation::resolve);
-    let sample = take_sample_config(options);
+    let sample_keys = take_sample_config(options);
 
     let options = &*options;
-    let (config, hash, warnings) = load(options, line, &proxy, &sample, set_defaults)
+    let (config, hash, warnings) = load(options, launcher_args, &proxy, &sample_keys, set_defaults)
         .map_err(|error| with_source(error, options))?;
-    check_properties(&line.properties, &config)?;
+    check_properties(&launcher_args.properties, &config)?;
     proxy.check(&config)?;
 
     if let Some(warning) = proxy.warning() {
@@ -342,19 +353,23 @@ fn settings(
     }
 
     let mut settings = BrokerSettings::new(config).map_err(|error| with_source(error, options))?;
+
+    // To print the keys, the settings that are added below are not needed.
     if options.print || options.print_important {
         return Ok(settings);
     }
 
     settings.config_file_hash = hash;
-    settings.tls_options = line.properties.tls();
+    settings.tls_options = launcher_args.properties.tls();
     proxy.apply_certificate(&mut settings)?;
-    settings.rocketmq_home = line.properties.variable("ROCKETMQ_HOME");
+    settings.rocketmq_home = launcher_args.properties.variable("ROCKETMQ_HOME");
     settings.config_path.clone_from(&options.config);
     settings.is_default_http_port = key_source("httpPort", options).is_none();
     Ok(settings)
 }
 
+/// Does what the options ask for: prints the configuration, exports the metadata, or runs the
+/// broker.
 fn run(mut options: BrokerArgs, line: &LauncherArgs) -> anyhow::Result<()> {
     let settings = settings(&mut options, line, |_| {})?;
     if options.print || options.print_important {
@@ -417,6 +432,7 @@ pub fn runtime(settings: &BrokerSettings) -> anyhow::Result<tokio::runtime::Runt
         .context("cannot start threads")
 }
 
+/// Starts the broker, prints the boot lines once it serves, and shuts it down on SIGTERM or SIGINT.
 async fn serve(settings: BrokerSettings, has_proxy: bool) -> anyhow::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
 
@@ -433,6 +449,7 @@ async fn serve(settings: BrokerSettings, has_proxy: bool) -> anyhow::Result<()> 
     let broker = started?;
     serve_health_check(&broker, None);
 
+    // `announce` never completes, so only a signal ends the `select!` below.
     let announce = async {
         wait_until_serving(&broker).await;
         println!("{}", boot_line(&broker));
@@ -467,7 +484,8 @@ pub fn serve_health_check(broker: &Arc<Broker>, name_server: Option<String>) {
 async fn wait_until_serving(broker: &Broker) {
     let node = &broker.state.node;
     let config = node.config();
-    // An election needs the other members, which scripts start one after the other.
+    // Do not wait if there is no name server to register with. Do not wait for an election either:
+    // it needs the other members, which a script may start only after this broker's boot line.
     if config.namesrv_addr.is_empty()
         || config.enable_dleger_commit_log
         || config.enable_controller_mode
@@ -513,7 +531,7 @@ pub fn key_table() -> String {
     );
 
     for key in KEYS {
-        let change = match key.mutability {
+        let takes_effect = match key.mutability {
             config::key::ConfigKeyMutability::Dynamic => "immediately",
             config::key::ConfigKeyMutability::Privileged => "immediately (super users only)",
             config::key::ConfigKeyMutability::AtStart => "after a restart",
@@ -535,7 +553,7 @@ pub fn key_table() -> String {
 
         let _ = writeln!(
             out,
-            "| {} | {} | {default} | {change} | {range} | {} |",
+            "| {} | {} | {default} | {takes_effect} | {range} | {} |",
             key.name,
             key.type_name,
             key.description.replace('|', "\\|")
@@ -553,13 +571,13 @@ pub fn key_table() -> String {
     );
 
     out.push_str("\n## Unsupported keys\n\nThese keys enable features that this broker does not have. The broker refuses to start unless the key is empty or has the accepted value.\n\n| Key | Accepted value | Reason |\n|---|---|---|\n");
-    for (name, harmless, why) in UNSUPPORTED_KEYS {
-        let harmless = if harmless.is_empty() {
+    for (name, accepted_value, why) in UNSUPPORTED_KEYS {
+        let accepted_value = if accepted_value.is_empty() {
             "empty"
         } else {
-            harmless
+            accepted_value
         };
-        let _ = writeln!(out, "| {name} | {harmless} | {why} |");
+        let _ = writeln!(out, "| {name} | {accepted_value} | {why} |");
     }
     out
 }

@@ -18,6 +18,7 @@ use crate::replication::ha::protocol::{
 /// or byte by byte.
 pub fn replication_stream(bytes: &[u8]) {
     let read = |part_bytes: usize| {
+        // From the slave to the master: a handshake and offset reports.
         let mut reader = SlaveOffsetReportReader::default();
         let mut reports = Vec::new();
         for part in bytes.chunks(part_bytes) {
@@ -25,6 +26,7 @@ pub fn replication_stream(bytes: &[u8]) {
         }
         let _ = ReplicaHandshake::from_reports(&reports);
 
+        // From the master to the slave: log data, collected as pairs of position and byte.
         let mut decoder = HaTransferStreamDecoder::default();
         let mut log = Vec::new();
         let is_valid = bytes.chunks(part_bytes).all(|mut part| {
@@ -91,9 +93,11 @@ pub fn replica_state(bytes: &[u8]) {
     }
 }
 
-/// Position, boot id and flush mode come before the hard state in the file `state`.
+/// The length of the fields that precede the hard state in the file `state`: position, boot id and
+/// flush mode.
 const RAFT_STATE_HEAD: usize = 25;
 
+/// Decodes `content` as a Raft state file, both as it is and with a valid checksum appended.
 fn raft_state(content: &[u8]) {
     let crc = crc32fast::hash(content.get(RAFT_STATE_HEAD..).unwrap_or_default());
     let _ = log::decode(content);
@@ -103,6 +107,8 @@ fn raft_state(content: &[u8]) {
     }
 }
 
+/// Decodes `lines` as an epoch file, both as they are and after a valid header, and checks the
+/// invariants of the resulting history.
 fn epochs(lines: &str) {
     let _ = MasterEpochHistory::decode(lines);
 

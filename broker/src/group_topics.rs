@@ -3,7 +3,8 @@
 //!
 //! Offsets outlive a subscription, so some of a group's offsets may be stale. An offset is
 //! considered stale only if the group has members online, all of them subscribe only to other
-//! topics (upstream `AdminBrokerProcessor`), and none of them has read the topic since.
+//! topics (upstream `AdminBrokerProcessor`), and none of them reads the topic without a
+//! subscription.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +22,8 @@ pub(crate) struct ConsumerGroupTopics<'a> {
     consumed_topics: BTreeSet<String>,
     /// Whether the group is known to read no topics other than [`Self::consumed_topics`].
     are_all_topics_known: bool,
-    /// A group of lite consumers reads the lite topics of its parent, not the parent's queues.
+    /// The parent topic, if this is a group of lite consumers. Such a group reads the parent's lite
+    /// topics, but not the parent's own queues.
     lite_parent_topic: Option<String>,
 }
 

@@ -21,6 +21,7 @@ const MAX_EXHAUSTED_QUOTAS: usize = 16;
 /// open.
 const MAX_MISSED_HEARTBEATS: i64 = 2;
 
+/// Collects the current facts about this broker's health.
 pub(crate) fn report(context: &BrokerContext) -> BrokerHealthReport {
     let broker = &context.state;
     let failover = ha::member_status(broker);
@@ -53,7 +54,9 @@ pub(crate) fn report(context: &BrokerContext) -> BrokerHealthReport {
     }
 }
 
-/// See [`BrokerHealthReport::replicas`].
+/// Counts the replicas of this broker's group; see [`BrokerHealthReport::replicas`]. The source of
+/// the counts depends on how the group gets its master: by Raft, from a controller, or from fixed
+/// roles. Only a master reports replicas as in sync.
 pub(crate) fn replica_counts(context: &BrokerContext) -> ReplicaCounts {
     let broker = &context.state;
     let mut counts = if let Some(group) = context.dledger.get() {
@@ -63,15 +66,16 @@ pub(crate) fn replica_counts(context: &BrokerContext) -> ReplicaCounts {
         ReplicaCounts::of_raft(voters().count(), voters().filter(is_in_sync).count())
     } else if let Some(status) = ha::member_status(broker) {
         let required = required_replicas(&broker.node.config());
-        let state = status.state;
+        let group_state = status.state;
         let is_in_set = |id: &u64| {
-            state
+            group_state
                 .as_ref()
                 .is_some_and(|state| state.in_sync.contains(id))
         };
 
-        // The in-sync set alone is not enough: the controller removes an unresponsive member only
-        // later, or never if the group needs it.
+        // Count the slaves that are in the controller's in-sync set and also respond. The set alone
+        // is not enough: the controller removes an unresponsive member only later, or never if the
+        // group needs it. A slave that has just reconnected may be listed twice.
         let mut responsive_slaves: Vec<_> = broker
             .replicas
             .slaves()
@@ -83,7 +87,9 @@ pub(crate) fn replica_counts(context: &BrokerContext) -> ReplicaCounts {
         responsive_slaves.dedup();
 
         ReplicaCounts {
-            expected: state.map_or(0, |state| state.members.len()).max(required),
+            expected: group_state
+                .map_or(0, |state| state.members.len())
+                .max(required),
             required,
             in_sync: 1 + responsive_slaves.len(),
         }
@@ -101,6 +107,9 @@ pub(crate) fn replica_counts(context: &BrokerContext) -> ReplicaCounts {
 fn fixed_role_replica_counts(broker: &BrokerState) -> ReplicaCounts {
     let config = broker.node.config();
     let policy = InSyncReplicaPolicy::new(&config);
+
+    // Only a synchronous master waits for slaves. If the number that it waits for adapts to the
+    // slaves in sync, a send needs only the minimum.
     let required = if config.broker_role != BrokerRole::SyncMaster {
         1
     } else if policy.auto_in_sync_replicas || policy.needs_all_acks {
@@ -114,6 +123,9 @@ fn fixed_role_replica_counts(broker: &BrokerState) -> ReplicaCounts {
         .iter()
         .filter(|slave| ha::is_in_sync(broker, slave) && is_responsive(broker, slave))
         .count();
+
+    // `totalReplicas` is 1 unless it is configured. In that case, expect the slaves that have been
+    // connected recently.
     let expected = match config.total_replicas {
         ..=1 => 1 + broker.replicas.recent_slave_count(),
         total => total.unsigned_abs() as usize,

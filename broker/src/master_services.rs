@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::delay::delivery::DueMessageDestination;
-use broker_core::service::{
-    Service, ServiceMode, ServiceNextStepSchedule, ServiceRunner, ServiceWakeupSignal,
-};
+use broker_core::service::{NextStep, Service, ServiceMode, ServiceRunner, ServiceWakeupSignal};
 
 use crate::pop::revive::PopReviveService;
 use crate::transaction::transaction_check::TransactionCheckService;
@@ -69,14 +67,14 @@ impl MasterOnlyServices {
 /// stopping them blocks and a role change must not block.
 pub(crate) struct MasterServiceSupervisor {
     services: Arc<MasterOnlyServices>,
-    is_master: bool,
+    has_started_services: bool,
 }
 
 impl MasterServiceSupervisor {
     pub(crate) fn new(services: &Arc<MasterOnlyServices>) -> Self {
         Self {
             services: Arc::clone(services),
-            is_master: false,
+            has_started_services: false,
         }
     }
 }
@@ -86,25 +84,25 @@ impl Service for MasterServiceSupervisor {
         self.services.state.node.role.signal()
     }
 
-    fn step(&mut self) -> ServiceNextStepSchedule {
+    fn step(&mut self) -> NextStep {
         if !self.services.state.node.is_master() {
             self.finish();
-            return ServiceNextStepSchedule::Idle;
+            return NextStep::Idle;
         }
 
-        self.is_master = true;
+        self.has_started_services = true;
         match self.services.start(&DueMessageDestination::OwnLog) {
-            Ok(()) => ServiceNextStepSchedule::Idle,
+            Ok(()) => NextStep::Idle,
             Err(error) => {
                 tracing::error!(%error, "cannot start a service of the master, such as the delivery of delayed messages; will try again");
-                ServiceNextStepSchedule::Retry(RETRY_AFTER)
+                NextStep::Retry(RETRY_AFTER)
             }
         }
     }
 
     fn finish(&mut self) {
-        if self.is_master {
-            self.is_master = false;
+        if self.has_started_services {
+            self.has_started_services = false;
             self.services.stop();
         }
     }

@@ -38,6 +38,8 @@ pub(crate) fn own_table(broker: &BrokerState) -> OrderQueueCountsByTopic {
             .queue_counts
             .clone()
             .unwrap_or_default();
+
+        // If this group was renamed, report that its former name has no queues any more.
         if let Some(former) = topic.former_order_writer(broker.node.name()) {
             queues.set(former, 0);
         }
@@ -47,8 +49,9 @@ pub(crate) fn own_table(broker: &BrokerState) -> OrderQueueCountsByTopic {
     rows.collect()
 }
 
-/// Sets this broker group's own entry in `queues`. It is based only on the configuration, not on
-/// routes: a name server also shows queues as read-only while a broker restarts.
+/// Sets this broker group's own entry in `queues`. The count comes from the configuration and not
+/// from the routes, because a name server shows queues as read-only even if their broker is only
+/// restarting.
 fn set_own_queues(broker: &BrokerState, topic: &Topic, queues: &mut OrderTopicQueueCounts) {
     let own_group = broker.node.name();
     if perm::is_writable(broker.node.config().broker_permission) {
@@ -58,7 +61,9 @@ fn set_own_queues(broker: &BrokerState, topic: &Topic, queues: &mut OrderTopicQu
     }
 }
 
-/// Runs rounds until `stop` is cancelled.
+/// Runs rounds until `stop` is cancelled: periodically, on request, and after each role change. A
+/// round fetches the queue counts of the other masters. If this group's queues have changed, it
+/// also announces that to them.
 pub(crate) async fn run(broker: Arc<BrokerState>, stop: CancellationToken) {
     let topics = &broker.metadata.topics;
     let rounds = &topics.order_layout_sync_tracker;
@@ -68,6 +73,8 @@ pub(crate) async fn run(broker: Arc<BrokerState>, stop: CancellationToken) {
         topics.announce_placement();
 
         loop {
+            // A round that has no work still begins and finishes, because callers may be waiting
+            // for it.
             must_announce |= rounds.begin();
             let is_needed =
                 broker.node.is_master() && (must_announce || topics.has_placed_topics());
@@ -97,7 +104,8 @@ async fn round(broker: &Arc<BrokerState>, must_announce: &mut bool) -> bool {
     let (mut masters, is_registered) = registered_masters(broker).await;
     masters.remove(broker.node.name());
 
-    // The others could not find this broker before it is registered, so the announcement waits.
+    // On an announcement, the other masters fetch this broker's counts. They can find this broker
+    // only once it is registered, so the announcement is kept until then.
     let announces = is_registered && *must_announce;
     if announces {
         *must_announce = false;
@@ -109,8 +117,11 @@ async fn round(broker: &Arc<BrokerState>, must_announce: &mut bool) -> bool {
     is_stored && is_complete
 }
 
-/// Sends GET_ORDER_QUEUES to `masters`. Returns the table of each broker group that has provided
-/// one, and whether all masters have responded.
+/// Sends GET_ORDER_QUEUES to `masters`, which maps broker group names to addresses. If `announces`
+/// is set, the request also tells them that this group's queues have changed.
+///
+/// Returns the table of each broker group that has provided one, and whether all masters have
+/// responded, even if with an error code.
 async fn fetch_tables<'a>(
     broker: &BrokerState,
     masters: &'a BTreeMap<String, String>,
@@ -148,8 +159,10 @@ async fn fetch_tables<'a>(
 }
 
 /// Merges `tables` into the queue counts of each ordered topic, and waits until the changes are
-/// durable. A topic gets its first counts only if the round `is_complete`. Returns whether this has
-/// succeeded.
+/// durable. Returns false if the changes could not be stored.
+///
+/// `is_complete` says whether all masters have responded. If not, topics that have no counts yet
+/// are left without them.
 async fn store_merged_counts(
     broker: &Arc<BrokerState>,
     tables: &[(&str, OrderQueueCountsByTopic)],
@@ -157,6 +170,8 @@ async fn store_merged_counts(
 ) -> bool {
     let own_group = broker.node.name();
     let config = broker.node.config();
+
+    // The groups that an administrator has declared lost, in `lostBrokerGroups`.
     let lost_groups: Vec<&str> = config
         .lost_broker_groups
         .split(';')
@@ -179,8 +194,9 @@ async fn store_merged_counts(
                 .map(|(group, table)| (*group, counts_in(table))),
         );
 
-        // A former name of this group is treated as lost unless it responds. If it does, it is the
-        // group from whose backup this one was restored.
+        // If this store was written under another group name, that name is treated as lost too,
+        // unless a group responds to it. Such a group is the one from whose backup this group was
+        // restored.
         let former_name = topic.former_order_writer(own_group);
         let absent_groups = Vec::from_iter(lost_groups.iter().copied().chain(former_name));
         queues.merge(&responses, &absent_groups);
@@ -190,6 +206,7 @@ async fn store_merged_counts(
 
     let ack_level = MetadataAckLevel::Durable(broker.log_end());
     match broker.metadata.topics.update_order_queues(own_group, merge) {
+        // No count has changed, so there is nothing to wait for.
         Ok(false) => true,
         Ok(true) => broker.publish_metadata(ack_level).await.is_ok(),
         Err(error) => {
@@ -200,8 +217,8 @@ async fn store_merged_counts(
 }
 
 /// The addresses of this cluster's masters by broker name, and whether the list can be trusted to
-/// be complete. It cannot if it lacks this broker's group, because then the name server or this
-/// broker has only just started.
+/// be complete. The list is trusted if it includes this broker's group; otherwise the name server
+/// or this broker has only just started.
 async fn registered_masters(broker: &BrokerState) -> (BTreeMap<String, String>, bool) {
     let cluster = &broker.node.settings.raw_config.broker_cluster_name;
     match broker.routes.admin().masters(Some(cluster)).await {
@@ -212,7 +229,8 @@ async fn registered_masters(broker: &BrokerState) -> (BTreeMap<String, String>, 
         Err(AdminError::ClusterNotFound { .. }) => (BTreeMap::new(), false),
         Err(error) => {
             tracing::debug!(%error, "cannot get the list of masters from any name server");
-            // A broker can serve gRPC clients without name servers.
+            // A broker can serve gRPC clients without name servers. If it has never registered with
+            // one, assume that it is alone, so that the empty list is complete.
             let is_alone = !broker.node.registrar.state().ever_registered();
             (BTreeMap::new(), is_alone)
         }

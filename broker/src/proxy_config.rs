@@ -46,14 +46,17 @@ pub(crate) struct ProxyConfig {
     /// The `conf` directory of upstream's installation.
     conf_dir: PathBuf,
     json: Value,
-    /// The `broker.conf` that upstream reads if no option names one.
+    /// The `broker.conf` to read if no command-line option names one, as in upstream.
     pub(crate) broker_config_path: Option<PathBuf>,
 }
 
 impl ProxyConfig {
-    /// Finds the file as upstream's `ConfigurationManager` does, and parses it. Only
-    /// `conf/rmq-proxy.json` may be missing, because command lines often name this file of
-    /// upstream's image.
+    /// Finds the proxy's configuration file as upstream's `ConfigurationManager` does, and parses
+    /// it. Returns an empty configuration if the command line does not ask for a proxy.
+    ///
+    /// A missing file is an error, unless its path ends in `conf/rmq-proxy.json`: upstream's image
+    /// has that file, so existing command lines often name it. A standalone proxy (`mqproxy` in
+    /// cluster mode) is an error too.
     pub(crate) fn load(args: &LauncherArgs) -> anyhow::Result<Self> {
         if !args.is_proxy_enabled {
             return Ok(Self::default());
@@ -63,6 +66,8 @@ impl ProxyConfig {
             .iter()
             .find_map(|name| args.properties.variable(name));
         let conf_dir = PathBuf::from(home.unwrap_or_default()).join("conf");
+
+        // The file is named by a command-line option, or else by a system property.
         let path = args
             .proxy_config
             .clone()
@@ -128,6 +133,7 @@ impl ProxyConfig {
     /// Makes the broker use the TLS certificate that this file configures. Fails if the broker
     /// already has a different certificate, because all ports share one.
     pub(crate) fn apply_certificate(&self, broker: &mut BrokerSettings) -> anyhow::Result<()> {
+        // The file configures a certificate only if it explicitly turns off the TLS test mode.
         let has_certificate = self
             .get("tlsTestModeEnable")
             .is_some_and(|value| value.eq_ignore_ascii_case("false"));
@@ -148,6 +154,8 @@ impl ProxyConfig {
             self.path.display()
         );
 
+        // A broker in test mode has no certificate of its own, so it adopts the proxy's. Otherwise
+        // it already uses the same one.
         if broker_tls.test_mode {
             broker.tls_options.extend(
                 [
@@ -169,7 +177,7 @@ impl ProxyConfig {
     }
 
     /// Fails if the file enables authentication or authorization, but the broker's configuration
-    /// does not.
+    /// does not. Only the broker's keys take effect, so the broker would silently run unprotected.
     pub(crate) fn check(&self, broker: &BrokerConfig) -> anyhow::Result<()> {
         let path = self.path.display();
         let is_requested = |key| {
@@ -179,12 +187,17 @@ impl ProxyConfig {
 
         let authenticates = broker.acl_enable || broker.authentication_enabled;
         let authorizes = broker.uses_plain_acl() || broker.authorization_enabled;
+
+        // The broker's key that replaces the proxy's `enableACL` depends on whether the broker uses
+        // the users of ACL 2.0 or `plain_acl.yml`.
         let acl_key = if broker.authentication_enabled {
             "authorizationEnabled"
         } else {
             "aclEnable"
         };
 
+        // Each row has a key of the proxy's file, the key of `broker.conf` that replaces it, and
+        // whether the broker enforces that protection.
         let protections = [
             ("enableACL", acl_key, authorizes),
             (

@@ -6,10 +6,10 @@
 //! and moved without a restart of the broker. One connection to each name server stays open,
 //! because a name server removes a broker whose connection closes.
 //!
-//! A large table is sent in several frames, each with its own version, because name servers of 4.x
-//! take topics only from a version that they do not have. Upstream does this with
-//! `enableSplitRegistration`; we do it whenever the table is too large for one frame. If a name
-//! server already has the table's version, it gets only a registration without topics.
+//! A large topic table is sent in several frames. Each frame has its own version, because name
+//! servers of 4.x accept topics only with a version that they do not have yet. Upstream splits the
+//! table with `enableSplitRegistration`; we do so whenever it is too large for one frame. If a name
+//! server already has the version of a large table, it gets only a registration without topics.
 //!
 //! A broker registers with its current role ([`broker_core::node::role`]), and again after each
 //! change of role. While its role is `Undecided` it is not registered. A slave learns its master's
@@ -49,9 +49,9 @@ use tokio::time::Instant;
 /// Upstream's limits of `registerNameServerPeriod`.
 const PERIOD_MS: std::ops::RangeInclusive<u64> = 10_000..=60_000;
 /// The delay before the first retry of a failed registration. It doubles with each further failure,
-/// up to [`LAST_RETRY`].
-const FIRST_RETRY: Duration = Duration::from_millis(200);
-const LAST_RETRY: Duration = Duration::from_secs(5);
+/// up to [`MAX_RETRY_DELAY`].
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(200);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Limit for unregistering, so that a name server cannot delay the stop for long.
 const UNREGISTER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limit for resolving the names of the name servers.
@@ -80,8 +80,8 @@ const TOPIC_BYTES_PER_FRAME: usize = 1024 * 1024;
 const TOPIC_BYTES: usize = 160;
 
 /// Handles the notification NOTIFY_MIN_BROKER_ID_CHANGE (905), which a name server sends when the
-/// smallest id of a group has changed. The broker registers at once; the response contains the new
-/// master, or none.
+/// smallest id of a group has changed. The broker registers at once, because the response to a
+/// registration tells it the new master, or that there is none.
 fn on_min_broker_id_change(
     registrar: &NamesrvRegistrar,
     name: &str,
@@ -139,7 +139,7 @@ struct NameServer {
     /// Only one registration is sent at a time, so that an older one never arrives after a newer
     /// one.
     is_registration_in_flight: bool,
-    /// Something other than topics changed while a registration was in flight.
+    /// Whether a complete registration became due while another registration was in flight.
     must_register_again: bool,
     /// Topics that changed while a registration was in flight.
     changed_topics: BTreeSet<String>,
@@ -157,7 +157,7 @@ impl NameServer {
             configured_address,
             log_throttle: LogThrottle::default(),
             connection: None,
-            retry_delay: FIRST_RETRY,
+            retry_delay: FIRST_RETRY_DELAY,
             next_registration_at: now,
             is_registration_in_flight: false,
             must_register_again: false,
@@ -189,7 +189,7 @@ impl NameServer {
         self.connection = Some(connection);
         self.registered_broker_id = broker_id;
         self.registered_topic_change_seq = topic_change_seq;
-        self.retry_delay = FIRST_RETRY;
+        self.retry_delay = FIRST_RETRY_DELAY;
     }
 
     /// Records a failed registration, and schedules the next attempt with exponential backoff.
@@ -199,7 +199,7 @@ impl NameServer {
         self.must_register_again = false;
         self.last_reported_master = None;
         self.next_registration_at = now + self.retry_delay;
-        self.retry_delay = (self.retry_delay * 2).min(LAST_RETRY);
+        self.retry_delay = (self.retry_delay * 2).min(MAX_RETRY_DELAY);
     }
 
     /// Logs that the broker is not registered with this name server. Repeated failures are
@@ -243,15 +243,19 @@ struct RegistrationResponse {
     connection: Arc<Connection>,
     /// The order topics, if the response contained them.
     order_topics: Option<KVTable>,
-    /// The address of a slave's master; `None` if only the version of the table was asked for.
+    /// The master's address, as the name server reports it to a slave. `None` if no registration
+    /// was sent, because the name server already had the version of the topic table.
     master: Option<MasterAddress>,
 }
 
-/// The master's address according to all name servers.
+/// Combines the `reports` of all name servers into the master's address. Each report has the time
+/// at which it was received.
 ///
-/// The newest response that names a master wins. If all responses say that there is no master, the
-/// master is gone. Without any response, `previous` stays. The replication address is always kept,
-/// as in upstream, so that a restart of a name server does not interrupt a working stream.
+/// The newest report that names a master other than this broker wins. If no report does, the master
+/// is gone. Without any report, `previous` is returned.
+///
+/// The previous replication address (`ha_address`) is kept unless a report replaces it, as in
+/// upstream, so that a restart of a name server does not interrupt a working stream.
 fn reported_master(
     reports: impl Iterator<Item = (Instant, MasterAddress)>,
     previous: &MasterAddress,
@@ -313,12 +317,14 @@ struct RegistrationWorker {
     /// Entries of `namesrvAddr` that could not be resolved.
     unresolved_addr_log_throttles: BTreeMap<String, LogThrottle>,
     missing_master: MissingMasterTracker,
-    /// Name servers may still show this broker as the elected master.
+    /// Whether this broker last registered as the elected master, so that name servers may still
+    /// show it in that role.
     was_master: bool,
 }
 
 impl RegistrationWorker {
-    /// Handles timers, role changes, finished registrations and commands, until the broker stops.
+    /// The main loop of the registration thread. Handles timers, role changes, finished
+    /// registrations and commands, until the broker stops or is dropped.
     async fn run(mut self, mut commands: mpsc::UnboundedReceiver<NamesrvRegistrarCommand>) {
         let mut next_lookup = Instant::now();
         let mut next_heartbeat = Instant::now();
@@ -336,6 +342,8 @@ impl RegistrationWorker {
             // Waiting must not keep the broker alive.
             drop(broker);
 
+            // Sleep until the next lookup, heartbeat or registration is due, or until an event
+            // occurs.
             let wake_at = self
                 .servers
                 .values()
@@ -352,6 +360,7 @@ impl RegistrationWorker {
                     }
                 }
                 Ok(()) = roles.changed() => {
+                    // Only a new broker id, or a new term of a master, needs a new registration.
                     let new_key = registration_key(&roles.borrow_and_update());
                     if new_key != current_key {
                         current_key = new_key;
@@ -363,7 +372,8 @@ impl RegistrationWorker {
                     if let (Ok(outcome), Some(broker)) = (joined, self.broker.upgrade()) {
                         self.handle_outcome(&broker, outcome);
                         if broker.node.role.role() == ReplicaRole::Undecided {
-                            // The role became `Undecided` while the registration was in flight.
+                            // The broker lost its role while the registration was in flight, so
+                            // undo that registration.
                             self.unregister(&broker).await;
                         }
                     }
@@ -383,7 +393,8 @@ impl RegistrationWorker {
     ) {
         let config = broker.node.config();
         if self.namesrv_addr != config.namesrv_addr {
-            // No registration may arrive at a name server after the broker has left it.
+            // Finish the registrations in flight first, so that none arrives at a name server after
+            // the broker has left it.
             self.await_registrations(broker).await;
             self.namesrv_addr.clone_from(&config.namesrv_addr);
             self.unresolved_addr_log_throttles.clear();
@@ -399,12 +410,13 @@ impl RegistrationWorker {
 
         if Instant::now() >= *next_heartbeat {
             *next_heartbeat = Instant::now() + self.send_heartbeats(broker);
-            // A connection may have closed.
+            // A connection may have closed meanwhile, which changes the number of registrations.
             self.publish_status();
         }
     }
 
-    /// Schedules registrations with the broker's new id, or unregisters it if it has no role.
+    /// Schedules registrations with the broker's new id. A negative id means that the broker has no
+    /// role, and unregisters it.
     async fn handle_role_change(&mut self, broker_id: i64) {
         match broker_id {
             ..0 => tracing::info!("leaving the routes until this broker has a role"),
@@ -433,6 +445,8 @@ impl RegistrationWorker {
                 self.register_topics(&broker, &topics);
                 self.publish_status();
             }
+
+            // Create an automatically created topic on the other masters too.
             NamesrvRegistrarCommand::Spread(topic) => {
                 if broker.node.config().auto_create_topic_on_all_masters {
                     let servers = self.servers.keys().copied().collect();
@@ -459,6 +473,7 @@ impl RegistrationWorker {
             self.warn_without_name_server();
         }
 
+        // Look up all names concurrently, so that a slow one does not delay the others.
         let mut lookups = JoinSet::new();
         for name in names.clone() {
             let resolver = self.resolver.clone();
@@ -523,7 +538,7 @@ impl RegistrationWorker {
     }
 
     /// Adds the name servers that the configured `names` have resolved to, and removes obsolete
-    /// ones.
+    /// ones. `names_by_address` has each resolved address with the name that it came from.
     fn update_servers(
         &mut self,
         names: &[String],
@@ -537,7 +552,8 @@ impl RegistrationWorker {
                 return true;
             }
 
-            // A lookup may fail temporarily, so a name server that still answers is kept.
+            // No name resolved to this address, but a lookup may fail temporarily. So a name server
+            // whose name is still configured is kept if it is connected, or if all lookups failed.
             let is_configured = names.contains(&server.configured_address);
             let is_kept = is_configured && (is_nothing_resolved || server.is_registered());
             if !is_kept {
@@ -578,20 +594,24 @@ impl RegistrationWorker {
     ///
     /// The former master stays in the routes until then, because it can forward requests. A client
     /// that found no master would keep that route for 30 s.
+    ///
+    /// The wait ends early if this broker knows no master to forward to, is shutting down, or
+    /// becomes master again. It lasts at most [`SUCCESSOR_TIMEOUT`].
     async fn await_successor(&mut self, broker: &BrokerState) {
         if !self.is_former_master(&broker.node.role.current()) {
             return;
         }
         self.was_master = false;
 
+        // Poll each name server until it no longer shows this broker as the master.
         let election_timeout = broker.node.settings.election_timeout.duration();
-        let mut waits = JoinSet::new();
+        let mut successor_polls = JoinSet::new();
         for (address, _) in self.servers.iter().filter(|(_, s)| s.is_registered()) {
             let client = self.client.clone();
             let address = address.to_string();
             let name = broker.node.name().to_owned();
             let own_address = broker.node.address();
-            runtime::task::spawn_in(&mut waits, async move {
+            runtime::task::spawn_in(&mut successor_polls, async move {
                 while master_at(&client, &address, &name, election_timeout)
                     .await
                     .as_ref()
@@ -604,20 +624,23 @@ impl RegistrationWorker {
 
         let mut roles = broker.node.role.subscribe();
         let cannot_forward = async {
-            // A successor that fails at once is replaced after one timeout.
+            // Allow time for two elections, because a successor that fails at once is replaced
+            // after one timeout. After that, give up as soon as no master is known.
             tokio::time::sleep(2 * election_timeout).await;
             let mut roles = broker.node.role.subscribe();
             let _ = roles.wait_for(|role| role.master.address.is_none()).await;
         };
         tokio::select! {
-            _ = tokio::time::timeout(SUCCESSOR_TIMEOUT, waits.join_all()) => {}
+            _ = tokio::time::timeout(SUCCESSOR_TIMEOUT, successor_polls.join_all()) => {}
             () = cannot_forward => {}
             () = self.state.shutdown_grace_period_ended.notified() => {}
             _ = roles.wait_for(|role| role.role == ReplicaRole::Master) => {}
         }
     }
 
-    /// Whether a registration in this role could leave a route without a master.
+    /// Whether this broker is registered as the elected master, but has another `role` now.
+    /// Registering with that role before the successor does would leave the routes without a
+    /// master.
     fn is_former_master(&self, role: &RoleState) -> bool {
         self.was_master && role.role != ReplicaRole::Master
     }
@@ -635,8 +658,11 @@ impl RegistrationWorker {
     fn register_due(&mut self, broker: &Arc<BrokerState>) {
         let now = Instant::now();
         let role = broker.node.role.current();
+
+        // A broker without a role does not register. Postpone the registrations, so that the main
+        // loop sleeps.
         if role.role == ReplicaRole::Undecided {
-            let retry_at = now + LAST_RETRY;
+            let retry_at = now + MAX_RETRY_DELAY;
             for server in self.servers.values_mut() {
                 server.next_registration_at = server.next_registration_at.max(retry_at);
             }
@@ -646,6 +672,8 @@ impl RegistrationWorker {
         let is_due = |server: &NameServer| {
             !server.is_registration_in_flight && server.next_registration_at <= now
         };
+
+        // A former master registers only after `await_successor` has waited for its successor.
         if !self.servers.values().any(is_due) || self.is_former_master(&role) {
             return;
         }
@@ -657,9 +685,9 @@ impl RegistrationWorker {
             TopicSelection::All,
             self.last_topic_change_seq,
         );
-        // A slave learns its master's address only from the response to a complete registration. In
-        // a dledger group the master must always register completely, because another member that
-        // had not yet noticed its replacement may have registered as master since.
+        // Only a master that is not elected may skip a registration whose topics the name server
+        // already has. A slave needs the response, which contains its master's address. An elected
+        // master must register because a deposed master may have overwritten its registration.
         let may_skip_registration = !broker.node.config().force_register
             && role.role == ReplicaRole::Master
             && !broker.node.elects_master();
@@ -671,12 +699,14 @@ impl RegistrationWorker {
             server.is_registration_in_flight = true;
             server.changed_topics.clear();
 
+            // A name server that knows this broker may already have the topic table. Ask it first
+            // if that can save sending a large table, or the whole registration.
             let knows_broker =
                 server.is_registered() && server.registered_broker_id == role.broker_id;
-            let version_check = if knows_broker && registration.needs_frames() {
-                VersionCheck::ThenKeepalive
+            let version_check = if knows_broker && registration.needs_several_frames() {
+                VersionCheck::KeepaliveIfCurrent
             } else if knows_broker && may_skip_registration {
-                VersionCheck::Only
+                VersionCheck::NothingIfCurrent
             } else {
                 VersionCheck::Skip
             };
@@ -710,7 +740,8 @@ impl RegistrationWorker {
         period
     }
 
-    /// Registers changed topics with every name server that already has the complete table.
+    /// Registers changed topics with every name server that already has the complete table. A name
+    /// server with a registration in flight gets the topics after that one has finished.
     fn register_topics(&mut self, broker: &Arc<BrokerState>, topics: &[String]) {
         let role = broker.node.role.current();
         if role.role == ReplicaRole::Undecided {
@@ -723,16 +754,19 @@ impl RegistrationWorker {
             TopicSelection::Some(topics),
             self.last_topic_change_seq,
         );
+
+        // Fall back to a complete registration if the topics have been deleted meanwhile, or if
+        // this broker must first wait for its successor.
         if registration.topics.is_empty() || self.is_former_master(&role) {
             return self.make_all_due();
         }
 
+        // Name servers with which the broker is not registered are skipped. They get the complete
+        // table soon, and would refuse a first registration that has only one topic.
         for (&address, server) in &mut self.servers {
             if server.is_registration_in_flight {
                 server.changed_topics.extend(topics.iter().cloned());
             } else if server.is_registered() {
-                // Name servers without a complete table are skipped: they get one soon, and would
-                // refuse a registration with a single topic.
                 server.is_registration_in_flight = true;
                 let call = registration.clone().send(
                     self.client.clone(),
@@ -765,6 +799,9 @@ impl RegistrationWorker {
             TopicSelection::Some(&topics),
             self.last_topic_change_seq,
         );
+
+        // Fall back to a complete registration if the topics have been deleted meanwhile, or if
+        // this broker must first wait for its successor.
         if registration.topics.is_empty() || is_former_master {
             server.next_registration_at = Instant::now();
             return;
@@ -780,7 +817,8 @@ impl RegistrationWorker {
         runtime::task::spawn_in(&mut self.in_flight_registrations, call);
     }
 
-    /// Updates the state of a name server after a registration with it has finished.
+    /// Handles a finished registration: updates the state of its name server, schedules the next
+    /// registration, and applies the master's address and the order topics from the response.
     fn handle_outcome(&mut self, broker: &BrokerState, outcome: RegistrationOutcome) {
         let period = registration_period(broker);
         let RegistrationOutcome {
@@ -818,7 +856,8 @@ impl RegistrationWorker {
             server.last_reported_master = Some((now, master));
         }
 
-        // The role may have changed while the registration was in flight.
+        // Register again at once if a complete registration was requested, or the role changed,
+        // while this one was in flight. A slave without a master asks again soon.
         let is_stale = server.must_register_again || broker_id != role.broker_id;
         server.must_register_again = false;
         server.next_registration_at = if is_stale {
@@ -841,6 +880,9 @@ impl RegistrationWorker {
             .has_ever_registered
             .store(true, Ordering::Release);
         self.learn_master(broker);
+
+        // If this registration was stale, the complete one that follows includes the changed
+        // topics.
         if !is_stale {
             self.register_deferred_topics(broker, address);
         }
@@ -906,14 +948,17 @@ impl RegistrationWorker {
         }
     }
 
-    /// Unregisters from every name server, with the broker id that it has registered.
+    /// Unregisters from every name server, with the broker id under which it has registered this
+    /// broker.
     ///
-    /// A name server of 4.x removes whichever broker has this id. In a dledger group another member
-    /// may be the master by now and have id 0. So a former master first registers with an id of its
-    /// own, which removes only its own address from id 0, and then unregisters that id.
+    /// A name server of 4.x removes whichever broker has that id. In a dledger group, another
+    /// member may be the master by now and have id 0. So a former master first registers with its
+    /// own member id, which releases id 0 only if that still has this broker's address. It then
+    /// unregisters the member id.
     async fn unregister(&mut self, broker: &BrokerState) {
         self.await_successor(broker).await;
 
+        // In a dledger group, prepare the registration with the member id. It contains no topics.
         let member_registration = broker.node.settings.dledger.as_ref().map(|group| {
             let role = RoleState {
                 broker_id: i64::try_from(group.self_id).unwrap_or(i64::MAX),
@@ -929,6 +974,8 @@ impl RegistrationWorker {
 
         let mut calls = JoinSet::new();
         for (&address, server) in self.servers.iter_mut().filter(|(_, s)| s.is_registered()) {
+            // The id must be changed first only if this name server has the broker under another
+            // id.
             let id_change = member_registration
                 .clone()
                 .filter(|registration| registration.broker_id != server.registered_broker_id);
@@ -981,7 +1028,8 @@ impl RegistrationWorker {
             *self.state.last_error.lock() = None;
         }
 
-        // Without a name server there is nothing to wait for.
+        // A topic change is registered once every connected name server has it. Without any such
+        // name server there is nothing to wait for, so all changes count as registered.
         let change_seqs = self
             .servers
             .values()
@@ -999,9 +1047,9 @@ impl RegistrationWorker {
     }
 }
 
-/// The values whose change requires a new registration: the broker id, and the term of a master. A
-/// leader that was elected again may have lost its registration to another member in between,
-/// without noticing it.
+/// The values whose change requires a new registration: the broker id, and the term of a master.
+/// The term is included because a re-elected master may not have noticed that another member
+/// registered as master in between.
 fn registration_key(role: &RoleState) -> (i64, u64) {
     match role.role {
         ReplicaRole::Master => (role.broker_id, role.term),
@@ -1054,10 +1102,10 @@ enum TopicSelection<'a> {
 enum VersionCheck {
     /// Do not ask: the topics are always sent.
     Skip,
-    /// Ask. If the name server has the version, only a registration without topics follows.
-    ThenKeepalive,
-    /// Ask. If the name server has the version, no registration follows.
-    Only,
+    /// Ask. If the name server has the version, send only a registration without topics.
+    KeepaliveIfCurrent,
+    /// Ask. If the name server has the version, send no registration at all.
+    NothingIfCurrent,
 }
 
 /// One registration. Its frames are encoded when they are sent, so that a large table is never in
@@ -1070,6 +1118,7 @@ struct Registration {
     broker_id: i64,
     /// The request without its body.
     command: RemotingCommand,
+    /// The request that asks whether a name server already has `version`.
     version_query: RemotingCommand,
     version: DataVersion,
     /// The topics to register, sorted by name.
@@ -1080,6 +1129,8 @@ struct Registration {
 }
 
 impl Registration {
+    /// Prepares a registration of the selected topics in this `role`. Selected topics that no
+    /// longer exist are left out.
     fn new(
         broker: &BrokerState,
         role: &RoleState,
@@ -1102,7 +1153,9 @@ impl Registration {
         let config = broker.node.config();
         let is_acting_master_enabled = config.enable_slave_acting_master;
         let broker_id = role.broker_id;
-        // A name server of 5.x does not replace a master by one of an older term.
+
+        // Send the term as the state version. A name server of 5.x then does not let a master of an
+        // older term replace this one.
         let version = DataVersion {
             state_version: i64::try_from(role.term).unwrap_or(i64::MAX),
             ..*table.version()
@@ -1143,7 +1196,7 @@ impl Registration {
     }
 
     /// Whether the registration needs more than one frame.
-    fn needs_frames(&self) -> bool {
+    fn needs_several_frames(&self) -> bool {
         frame_end(&self.topics, 0) < self.topics.len()
     }
 
@@ -1153,12 +1206,12 @@ impl Registration {
         let end = frame_end(&self.topics, start);
         let mut version = self.version;
         if end < self.topics.len() {
-            // No complete table has such a version, so the name server has the real version only
-            // after the last frame.
+            // All frames but the last get a unique negative counter, which no complete table has.
+            // So the name server has the real version only once it has received all topics.
             version.counter = -1 - i64::try_from(start).unwrap_or(0);
         }
 
-        // A part of the complete table states which range of names it covers.
+        // If the complete table is split, each frame states which range of topic names it covers.
         let mut command = self.request_with_topics(version, &self.topics[start..end]);
         if self.has_all_topics && end - start < self.topics.len() {
             if let Some(previous) = start.checked_sub(1) {
@@ -1182,6 +1235,8 @@ impl Registration {
         data_version: DataVersion,
         topics: &[Arc<Topic>],
     ) -> RemotingCommand {
+        // If the broker itself is not both readable and writable, neither are its topics. The
+        // mappings of static topics are sent in a table of their own.
         let read_write = perm::READ | perm::WRITE;
         let is_restricted = self.broker_permission & read_write != read_write;
         let table_entry = |topic: &Arc<Topic>| {
@@ -1235,6 +1290,9 @@ impl Registration {
         }
     }
 
+    /// Registers with the name server at `address`. Depending on `version_check`, it first asks
+    /// whether the name server already has this version of the topic table, and then omits the
+    /// topics or the whole registration.
     async fn try_send(
         self,
         client: &RemotingClient,
@@ -1249,7 +1307,7 @@ impl Registration {
             let response = call(client, address, self.version_query.clone(), timeout).await?;
             has_current_version = response.ext("changed") == Some("false");
         }
-        if has_current_version && version_check == VersionCheck::Only {
+        if has_current_version && version_check == VersionCheck::NothingIfCurrent {
             return Ok(RegistrationResponse {
                 connection,
                 order_topics: None,
@@ -1263,6 +1321,7 @@ impl Registration {
             self.send_frames(client, address, timeout).await?
         };
 
+        // The body of the response has the order topics, and its header has the master's addresses.
         let order_topics = if response.body.is_empty() {
             None
         } else {
@@ -1368,6 +1427,8 @@ async fn propagate_topic(
             Ok((name, Err(error))) => {
                 tracing::warn!(topic = topic.topic_name, broker = name, %error, "could not create the topic on another master")
             }
+
+            // The task has panicked or was cancelled.
             Err(_) => {}
         }
     }
@@ -1384,6 +1445,7 @@ async fn masters_without_topic(
     let mut masters: BTreeMap<String, String> = BTreeMap::new();
     let mut brokers_with_topic: BTreeSet<String> = BTreeSet::new();
     for server in servers {
+        // Collect the masters of this cluster. A name server that does not answer is skipped.
         let name_server = server.to_string();
         let cluster_request = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_INFO);
         let Ok(response) = call(client, &name_server, cluster_request, PROPAGATE_TIMEOUT).await
@@ -1401,6 +1463,7 @@ async fn masters_without_topic(
             }
         }
 
+        // Collect the brokers that already have the topic.
         let route_request = RemotingCommand::request(request_code::GET_ROUTEINFO_BY_TOPIC)
             .with_ext("topic", topic)
             .with_ext("acceptStandardJsonOnly", "true");
@@ -1508,7 +1571,7 @@ mod tests {
             has_all_topics: true,
             broker_permission: perm::READ,
         };
-        assert!(registration.needs_frames());
+        assert!(registration.needs_several_frames());
 
         let mut next = 0;
         let mut after = None;
@@ -1542,7 +1605,7 @@ mod tests {
             topics: topics[..3].into(),
             ..registration
         };
-        assert!(!small.needs_frames());
+        assert!(!small.needs_several_frames());
 
         let (frame, _) = small.frame(0);
         assert_eq!(

@@ -21,8 +21,8 @@ pub(crate) struct RequestError {
     pub(crate) forbidden_type: i32,
     /// Whether the request failed only because this broker is not the master. Nothing has changed.
     pub(crate) is_not_master: bool,
-    /// Whether the delivery time is illegal. gRPC has its own code for this kind of
-    /// MESSAGE_ILLEGAL.
+    /// Whether this is a MESSAGE_ILLEGAL that rejects the delivery time. gRPC has its own code for
+    /// that case.
     pub(crate) is_illegal_delivery_time: bool,
     /// Whether the request names a user but failed to authenticate as that user.
     pub(crate) is_failed_sign_in: bool,
@@ -88,7 +88,8 @@ impl RequestError {
         }
         let remark = response.remark.unwrap_or_default();
         Err(Self {
-            // On the wire, only the remark distinguishes this from other illegal messages.
+            // On the wire, only the remark distinguishes an illegal delivery time from other
+            // illegal messages.
             is_illegal_delivery_time: response.code == response_code::MESSAGE_ILLEGAL
                 && remark.starts_with(ILLEGAL_TIME_REMARK),
             ..Self::new(response.code, remark)

@@ -20,15 +20,16 @@ const TICK: Duration = Duration::from_millis(500);
 const FIRST_PULL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which the consumers of a stalled group are notified to rebalance.
 const REBALANCE_INTERVAL: Duration = Duration::from_millis(300);
-/// How long a group's members stay hidden after the first of them has asked for the member list;
-/// all others must ask within this time. The first request may be old, and members reach the former
-/// master's address one after the other.
+/// How long a group's members stay hidden after the first of them has asked for the member list.
+/// All other members must ask within this time. It is generous, because the first request may
+/// predate the notification, and because the members reach the former master's address at different
+/// times.
 const REVOCATION_TIME: Duration = Duration::from_secs(1);
 /// How long a forced rebalance may take. Consumers query the former master's address, which may be
 /// unreachable at first. After this time their pulls time out anyway.
 const REBALANCE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Runs until `stop` is cancelled. Does nothing with fixed roles.
+/// Reacts to this broker's role changes until `stop` is cancelled. Does nothing with fixed roles.
 pub(crate) async fn follow(broker: Arc<BrokerState>, stop: CancellationToken) {
     if broker.node.elects_master() {
         tokio::select! {
@@ -40,7 +41,8 @@ pub(crate) async fn follow(broker: Arc<BrokerState>, stop: CancellationToken) {
 }
 
 /// Invalidates cached routes on each role change, and releases long polls when this broker stops
-/// being master.
+/// being master. Also records every [`TICK`] that the process is running, so that a freeze is
+/// detected.
 async fn follow_roles(broker: &Arc<BrokerState>) {
     let mut roles = broker.node.role.subscribe();
     let mut previous_role = roles.borrow_and_update().role;
@@ -64,6 +66,7 @@ async fn follow_roles(broker: &Arc<BrokerState>) {
     }
 }
 
+/// Calls [`force_rebalance`] once for each term in which this broker becomes master.
 async fn rebalance_after_elections(broker: &BrokerState) {
     let mut roles = broker.node.role.subscribe();
     let mut term = 0;
@@ -80,32 +83,33 @@ async fn rebalance_after_elections(broker: &BrokerState) {
 /// Makes the consumer groups that do not pull from this new master rebalance.
 ///
 /// Go consumers, and sometimes Java consumers, wait 30 s for a pull whose connection has closed.
-/// They pull again if they lose their queues and get them back. So they are notified to rebalance,
-/// and are briefly hidden from their group's member list.
+/// They pull again sooner if they lose their queues and get them back. So this revokes their
+/// queues, by hiding the consumers from their group's member list, and then restores the list. The
+/// consumers are notified to rebalance after both changes.
 async fn force_rebalance(broker: &BrokerState) {
     let rebalances = &broker.clients.forced_rebalances;
     rebalances.watch_pulls();
     tokio::time::sleep(FIRST_PULL_TIMEOUT).await;
     let pulling_groups = rebalances.take_pulling();
 
-    let mut groups = Vec::new();
+    let mut revoked_groups = Vec::new();
     for (name, group) in broker.clients.consumers.all() {
         if !pulling_groups.contains(&*name) && may_rebalance(broker, &name, &group).await {
             tracing::info!(group = name, "consumers that do not pull have to rebalance");
             rebalances.revoke(&name);
-            groups.push(name);
+            revoked_groups.push(name);
         }
     }
 
-    // Notify each group until all its members have seen the revocation, and once more after it is
-    // restored.
+    // Keep notifying each group until its members have had `REVOCATION_TIME` to see the empty list.
+    // The last notification follows the restore, so that they take their queues back.
     let deadline = Instant::now() + REBALANCE_TIMEOUT;
-    while !groups.is_empty() {
-        let is_over = Instant::now() >= deadline || !broker.node.is_master();
-        groups.retain(|group| {
+    while !revoked_groups.is_empty() {
+        let must_give_up = Instant::now() >= deadline || !broker.node.is_master();
+        revoked_groups.retain(|group| {
             let hidden_since = rebalances.hidden_since(group);
-            let is_done =
-                is_over || hidden_since.is_some_and(|since| since.elapsed() >= REVOCATION_TIME);
+            let is_done = must_give_up
+                || hidden_since.is_some_and(|since| since.elapsed() >= REVOCATION_TIME);
             if is_done {
                 rebalances.restore(group);
             }
@@ -121,19 +125,24 @@ async fn force_rebalance(broker: &BrokerState) {
 async fn may_rebalance(broker: &BrokerState, name: &str, group: &ConsumerGroup) -> bool {
     let clients = &broker.clients;
     let metadata = &broker.metadata;
+
+    // Only push consumers in clustering mode rebalance when they are notified.
     let is_notified = broker.node.config().notify_consumer_ids_changed_enable
         && metadata
             .groups
             .find(name)
             .is_some_and(|g| g.notify_consumer_ids_changed_enable);
     let members = group.members();
-    if !is_notified
-        || group.is_pull()
-        || group.is_broadcasting()
-        || members.iter().any(|m| clients.connections.get(m.connection_id).is_none())
-        // An ordered consumer that is handling a message keeps its queue until a later rebalance.
-        || clients.locks.is_locked(name, broker.node.clock.monotonic())
-    {
+    if !is_notified || group.is_pull() || group.is_broadcasting() {
+        return false;
+    }
+
+    // A member without a remoting connection to this broker cannot be notified. An ordered
+    // consumer that is handling a message would keep its locked queue until a later rebalance.
+    let has_unreachable_member = members
+        .iter()
+        .any(|m| clients.connections.get(m.connection_id).is_none());
+    if has_unreachable_member || clients.locks.is_locked(name, broker.node.clock.monotonic()) {
         return false;
     }
 
@@ -141,7 +150,8 @@ async fn may_rebalance(broker: &BrokerState, name: &str, group: &ConsumerGroup) 
         if topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) {
             continue;
         }
-        // Without a stored offset, a consumer may begin at the end of the queue.
+        // Every queue needs a stored offset, or must be empty. Otherwise its next consumer may
+        // begin at the end of the queue, and skip messages.
         let has_offset = |id| {
             metadata.offsets.query(name, topic, id).is_some()
                 || broker.store.cached_end_offset(topic, id) == Some(0)
@@ -150,8 +160,8 @@ async fn may_rebalance(broker: &BrokerState, name: &str, group: &ConsumerGroup) 
         let has_offsets =
             topic_entry.is_some_and(|t| (0..t.config.read_queue_nums).all(has_offset));
 
-        // The group would also give up its queues on other broker groups, whose offsets are unknown
-        // here.
+        // The topic must exist on this broker group only. The consumers would also give up their
+        // queues on other groups, whose offsets cannot be checked here.
         let route = broker.routes.topic_route(topic).await;
         if !has_offsets || route.is_none_or(|route| route.queue_datas.len() != 1) {
             return false;

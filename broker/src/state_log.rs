@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal};
+use broker_core::service::{NextStep, Service, ServiceWakeupSignal};
 
 use crate::retention::lite_expiry::LiteTopicExpiryScanner;
 
@@ -15,9 +15,9 @@ use crate::retention::lite_expiry::LiteTopicExpiryScanner;
 const TICK: Duration = Duration::from_millis(200);
 /// Interval at which the consumer offsets are recounted, so that deletions make room for new ones.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
-/// The write rate that exporting the consumer offsets may cost. While the log holds the offsets,
-/// only Apache's broker needs their file, so a large file is written less often than
-/// `flushConsumerOffsetInterval` says.
+/// The maximum average rate at which the file of consumer offsets is written. While the log holds
+/// the offsets, the file is needed only to switch back to Apache's broker. So a large file is
+/// written less often than `flushConsumerOffsetInterval` says.
 const EXPORT_BYTES_PER_SECOND: u64 = 8 * 1024;
 
 /// Periodically appends or applies state changes, exports the JSON files and expires lite topics.
@@ -34,7 +34,7 @@ impl Service for StateLogService {
         self.state.state_log.signal()
     }
 
-    fn step(&mut self) -> ServiceNextStepSchedule {
+    fn step(&mut self) -> NextStep {
         tick(&self.state);
         if !self.state.metadata_sync.is_initial_copy() {
             self.state.state_log.apply_users();
@@ -51,7 +51,7 @@ impl Service for StateLogService {
             export(&self.state);
         }
 
-        ServiceNextStepSchedule::After(TICK)
+        NextStep::After(TICK)
     }
 
     fn finish(&mut self) {

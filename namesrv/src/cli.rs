@@ -60,16 +60,20 @@ fn command(only_controller: bool) -> clap::Command {
     )
 }
 
+/// Parses the command line, and runs the server unless an option asks for something else, such as
+/// printing the configuration. With `only_controller`, it runs as `mqcontroller`.
 fn launch(args: impl IntoIterator<Item = OsString>, only_controller: bool) -> ExitCode {
+    // The command line may be written for Apache's start scripts. Separate the script's name and
+    // the JVM options from our own arguments.
     let parsed = jvm_args::read(args, installation::variable)
-        .and_then(|line| line.expect_script(&["mqnamesrv", "mqcontroller"]));
-    let line = match parsed {
-        Ok(line) => line,
+        .and_then(|command_line| command_line.expect_script(&["mqnamesrv", "mqcontroller"]));
+    let command_line = match parsed {
+        Ok(command_line) => command_line,
         Err(e) => return failed(&e),
     };
-    let only_controller = only_controller || line.script == Some("mqcontroller");
+    let only_controller = only_controller || command_line.script == Some("mqcontroller");
 
-    let matches = command(only_controller).try_get_matches_from(line.args);
+    let matches = command(only_controller).try_get_matches_from(command_line.args);
     let options = match matches.and_then(|matches| NamesrvArgs::from_arg_matches(&matches)) {
         Ok(options) => options,
         Err(e) => {
@@ -81,7 +85,7 @@ fn launch(args: impl IntoIterator<Item = OsString>, only_controller: bool) -> Ex
     if options.health_check {
         return health::check();
     }
-    for warning in &line.warnings {
+    for warning in &command_line.warnings {
         eprintln!("mqnamesrv: warning: {warning}");
     }
     if options.keys {
@@ -89,16 +93,18 @@ fn launch(args: impl IntoIterator<Item = OsString>, only_controller: bool) -> Ex
         return ExitCode::SUCCESS;
     }
 
+    // Load the configuration from the file and its overrides.
     let file = options.config_file.map(installation::resolve);
-    let (mut config, warnings) =
-        match NamesrvConfig::load(file.as_deref(), |name| line.properties.variable(name)) {
-            Ok(loaded) => loaded,
-            Err(e) => return failed(&e),
-        };
+    let (mut config, warnings) = match NamesrvConfig::load(file.as_deref(), |name| {
+        command_line.properties.variable(name)
+    }) {
+        Ok(loaded) => loaded,
+        Err(e) => return failed(&e),
+    };
     for warning in &warnings {
         eprintln!("mqnamesrv: warning: {warning}");
     }
-    config.tls_options = line.properties.tls();
+    config.tls_options = command_line.properties.tls();
 
     if options.print_config {
         print!("{}", config.to_properties());
@@ -145,6 +151,8 @@ async fn run(
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
 
+    // Check the KV directory now, because starting the server consumes `config`. A problem is only
+    // a warning, and does not concern a controller, which has no KV tables.
     let kv_directory_check = config.kv_config_path.parent().map(storage::check_writable);
     let (name, server) = if only_controller {
         (

@@ -2,9 +2,9 @@
 //! `controllerDLegerPeers` replicate the table of broker groups with Raft, and their leader elects
 //! masters by the rules of the `controller` crate. Routing does not depend on any of this.
 //!
-//! A request stages a change in `leadership`. The thread in `raft` writes all staged changes to
-//! `log` as one entry, and `requests` responds when that is committed. A heartbeat that changes
-//! nothing is answered from memory.
+//! A change passes through three modules. A request stages it in `leadership`. The thread in `raft`
+//! writes all staged changes to `log` as one entry. The handler in `requests` responds once that
+//! entry is committed. A heartbeat that changes nothing is answered from memory.
 
 mod leadership;
 pub(crate) mod log;
@@ -52,7 +52,8 @@ pub(crate) struct ControllerServer {
 }
 
 impl ControllerServer {
-    /// Starts the Raft thread and its senders, and serves `listener` until `shutdown` is cancelled.
+    /// Starts the Raft thread and one task per peer that sends its messages, and serves `listener`
+    /// until `shutdown` is cancelled.
     pub(crate) fn start(
         settings: ControllerSettings,
         listener: TcpListener,
@@ -73,12 +74,14 @@ impl ControllerServer {
             reason,
         };
 
-        let client = RemotingClient::new(ClientConfig {
+        // Forwarded requests keep their sender's signature, so their client does not sign. Raft
+        // messages are signed with this name server's own account.
+        let forwarding_client = RemotingClient::new(ClientConfig {
             tls: Some(Arc::clone(tls)),
             ..ClientConfig::default()
         });
-        let raft_client =
-            client.signed_as(settings.authorized_accounts.first().cloned().map(Arc::new));
+        let raft_client = forwarding_client
+            .signed_as(settings.authorized_accounts.first().cloned().map(Arc::new));
 
         let (events, event_receiver) = runtime::sync::mpsc::channel();
         let processor = Arc::new(ControllerRequestProcessor::new(
@@ -86,17 +89,19 @@ impl ControllerServer {
             Arc::clone(&shared),
             events.clone(),
             Arc::clone(tls),
-            client,
+            forwarding_client,
             shutdown.clone(),
         ));
 
+        // Give each other name server an outbox, which the Raft thread fills and a sender task
+        // drains.
         let mut outboxes = BTreeMap::new();
         for (&id, peer) in &settings.peers {
             if id == settings.raft_id {
                 continue;
             }
 
-            let (outbox, bodies) = mpsc::channel(MAX_QUEUED_MESSAGES);
+            let (outbox, outbox_receiver) = mpsc::channel(MAX_QUEUED_MESSAGES);
             outboxes.insert(id, outbox);
             let sender = RaftPeerSender {
                 peer_raft_id: id,
@@ -107,7 +112,7 @@ impl ControllerServer {
             };
             let sending = shutdown
                 .clone()
-                .run_until_cancelled_owned(sender.run(bodies));
+                .run_until_cancelled_owned(sender.run(outbox_receiver));
             runtime::task::spawn_tracked(&processor.tasks, sending);
         }
 
@@ -170,7 +175,8 @@ impl ControllerServer {
 }
 
 impl ControllerRequestProcessor {
-    /// Whether the Raft thread is still running. It is not after a panic.
+    /// Whether the Raft thread is still running. If it has panicked, its receiver is dropped and
+    /// sending an event fails.
     pub(crate) fn is_running(&self) -> bool {
         self.raft_thread_events.send(RaftThreadEvent::Wake).is_ok()
     }

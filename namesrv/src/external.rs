@@ -9,8 +9,8 @@ use std::sync::Arc;
 use protocol::body::{ClusterInfo, TopicRouteData};
 use protocol::request_code as request;
 
-/// Returns the address at which a client with the given IP address reaches the only broker, or
-/// `None` if that is the broker's registered address.
+/// Takes a client's IP address, and returns the address at which that client reaches the only
+/// broker. Returns `None` if the client can use the broker's registered address.
 pub type PublishedAddressFn = Arc<dyn Fn(IpAddr) -> Option<String> + Send + Sync>;
 
 /// Maps a broker's registered address to the address that a client gets. `None` omits the broker.

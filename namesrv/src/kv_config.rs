@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use protocol::json;
 use serde::{Deserialize, Serialize};
 
-/// The maximum size of all tables together. Each change writes all of them, and a namespace must
-/// fit into one frame.
+/// The maximum size of all tables together. It is needed because each change rewrites all tables,
+/// and because the response that lists a namespace must fit into one frame.
 const MAX_BYTES: usize = 8 << 20;
 /// The overhead that is charged for each entry, in addition to its key and value.
 const ENTRY_BYTES: usize = 64;
@@ -129,7 +129,8 @@ impl KvConfigManager {
             table.remove(key);
         }
 
-        // As in upstream, a namespace outlives its last entry, unless space is running out.
+        // As in upstream, a namespace stays when its last entry is deleted. But empty namespaces
+        // take space, so drop them once the tables have reached half of their limit.
         if size(&next) > MAX_BYTES / 2 {
             next.retain(|_, table| !table.is_empty());
         }
@@ -160,7 +161,7 @@ pub(crate) fn read_if_exists(path: &Path) -> std::io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// Replaces a file. A reader sees either the old or the new content, also after a crash.
+/// Replaces a file. A reader sees either the old or the new content, even after a crash.
 pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let directory = path
         .parent()

@@ -12,6 +12,7 @@ pub(crate) struct NamesrvMetrics {
 }
 
 impl NamesrvMetrics {
+    /// Builds the name server's part of the response to `/metrics`.
     pub(crate) fn page(
         &self,
         sizes: RouteTableSizes,

@@ -84,6 +84,8 @@ pub(crate) struct NamesrvConnectionState {
 impl RemotingService for NamesrvRequestProcessor {
     type ConnectionState = NamesrvConnectionState;
 
+    /// Passes an administrator's request for the controller to the controller, and serves all other
+    /// requests itself.
     fn request(
         &self,
         connection: &Arc<Connection>,
@@ -100,6 +102,7 @@ impl RemotingService for NamesrvRequestProcessor {
             return controller.process(connection, None, &request, out);
         }
 
+        // `reply` is `None` if the handler sends its response later.
         let mut command = request.to_command();
         let reply = match self.qualify_topic(connection, &mut command) {
             Ok(()) => self.process_request(connection, local, &command),
@@ -124,32 +127,39 @@ impl RemotingService for NamesrvRequestProcessor {
 }
 
 impl NamesrvRequestProcessor {
-    /// Replaces the request's topic by its qualified name if the client has a namespace.
+    /// Replaces the request's topic by its qualified name, if the request names a namespace and
+    /// `enableNamespaceV2` is set. Fails if the namespace is invalid.
     ///
-    /// A shared topic is served with any namespace. A producer with an invalid namespace therefore
-    /// still finds a broker, whose rejection reaches the application.
+    /// A topic that all namespaces share is left unchanged, and the namespace is then not
+    /// validated. A producer with an invalid namespace therefore still finds a broker, whose
+    /// rejection reaches the application.
     fn qualify_topic(
         &self,
         connection: &Connection,
         command: &mut RemotingCommand,
     ) -> Result<(), NamespaceError> {
-        let Some(name) = command.ext(NAMESPACE_FIELD).filter(|name| !name.is_empty()) else {
+        let Some(namespace_name) = command.ext(NAMESPACE_FIELD).filter(|name| !name.is_empty())
+        else {
             return Ok(());
         };
         if !self.state.config.load().enable_namespace_v2 {
             self.state
                 .ignored_namespaces
-                .record(name, connection.peer());
+                .record(namespace_name, connection.peer());
             return Ok(());
         }
         let Some(topic) = command.ext("topic").filter(|topic| !is_shared_topic(topic)) else {
             return Ok(());
         };
 
-        let namespace = Namespace::new(name)?;
-        let routed_topic = if command.code == request::GET_ROUTEINFO_BY_TOPIC {
+        let namespace = Namespace::new(namespace_name)?;
+
+        // The name in a route request can be ambiguous, so look for the form that has a route. A
+        // retry topic has several possible qualified names.
+        let name_with_route = if command.code == request::GET_ROUTEINFO_BY_TOPIC {
             let routes = self.state.routes.read();
-            // Clients find the brokers of a cluster through its name, and through its reply topic.
+            // Clients also ask for a cluster's name or its reply topic, to find the cluster's
+            // brokers. These names stay unqualified.
             let cluster = topic.strip_suffix(REPLY_TOPIC_SUFFIX).unwrap_or(topic);
             namespace
                 .topic_candidates(topic)
@@ -159,7 +169,7 @@ impl NamesrvRequestProcessor {
             None
         };
 
-        let qualified = routed_topic.unwrap_or_else(|| namespace.qualify_topic(topic, None));
+        let qualified = name_with_route.unwrap_or_else(|| namespace.qualify_topic(topic, None));
         command.ext_fields.insert("topic".to_owned(), qualified);
         Ok(())
     }
@@ -173,7 +183,8 @@ impl NamesrvRequestProcessor {
             ));
         }
 
-        // A controller would already have taken these requests.
+        // If this name server had a controller, these requests would have been passed to it and
+        // would not arrive here.
         if is_admin_request(code) {
             return Some(RemotingCommand::error(
                 response::REQUEST_CODE_NOT_SUPPORTED,
@@ -203,7 +214,7 @@ impl NamesrvRequestProcessor {
         }
 
         Some(match command.code {
-            request::GET_ROUTEINFO_BY_TOPIC => self.route(connection, command),
+            request::GET_ROUTEINFO_BY_TOPIC => self.get_route(connection, command),
             request::REGISTER_BROKER => self.register(connection, local, command),
             request::UNREGISTER_BROKER => self.unregister(command).unwrap_or_else(invalid_header),
             request::BROKER_HEARTBEAT => self.heartbeat(command),
@@ -259,8 +270,8 @@ impl NamesrvRequestProcessor {
             request::UPDATE_NAMESRV_CONFIG => return self.update_config(connection, command),
             request::GET_NAMESRV_CONFIG => {
                 let config = self.state.config.load();
-                // `configHash` is our own addition: the operator compares it with the file that it
-                // wrote.
+                // `configHash` is specific to RocketCluster. The operator compares it with the hash
+                // of the configuration file that it wrote, to see whether that file is in use.
                 let hash = &config.config_hash;
                 success().with_body(format!("{}configHash={hash}\n", config.to_properties()))
             }
@@ -283,10 +294,14 @@ impl NamesrvRequestProcessor {
         }
     }
 
-    /// Responds with the route of a topic.
-    fn route(&self, connection: &Connection, command: &RemotingCommand) -> RemotingCommand {
+    /// Responds with the route of a topic, adapted to the client: restricted to its zone if it asks
+    /// for that, and with the broker addresses that it can reach.
+    fn get_route(&self, connection: &Connection, command: &RemotingCommand) -> RemotingCommand {
         let config = self.state.config.load();
         let topic = text(command, "topic").unwrap_or_default();
+
+        // With `needWaitForService`, give the brokers time to register after a start. Until then
+        // the routes may be incomplete.
         if config.need_wait_for_service
             && self.state.uptime() < Duration::from_secs(config.wait_seconds_for_service)
         {
@@ -304,6 +319,8 @@ impl NamesrvRequestProcessor {
             return RemotingCommand::error(response::TOPIC_NOT_EXIST, remark);
         };
 
+        // A client outside the cluster gets other addresses. Brokers that it cannot reach are
+        // removed.
         if let Some(mapping) = self.address_mapping(connection) {
             external::route(&mut route, &mapping);
             if route.broker_datas.is_empty() {
@@ -321,6 +338,7 @@ impl NamesrvRequestProcessor {
                 .map(str::to_owned);
         }
 
+        // The presence of `GRPC_PORT_FIELD` in the request asks for the brokers' gRPC ports.
         let response = ok_json(&route);
         if command.ext(GRPC_PORT_FIELD).is_some() {
             self.with_grpc_ports(response, &route)
@@ -348,7 +366,8 @@ impl NamesrvRequestProcessor {
         Some(route)
     }
 
-    /// Adds a field with the gRPC port of each broker in `route`, named by the broker's address.
+    /// Adds one field to `response` for each broker in `route` that has a gRPC port. The field's
+    /// name is the broker's address, and its value is the port.
     fn with_grpc_ports(
         &self,
         mut response: RemotingCommand,
@@ -393,6 +412,7 @@ impl NamesrvRequestProcessor {
         }
     }
 
+    /// Serves `REGISTER_BROKER`: adds or refreshes a broker and its routes.
     fn register(
         &self,
         connection: &Arc<Connection>,
@@ -405,21 +425,22 @@ impl NamesrvRequestProcessor {
             Err(error) => return RemotingCommand::error(response::SYSTEM_ERROR, error.to_string()),
         };
 
+        // Mark the connection, so that its brokers are unregistered when it closes.
         local.has_registered_broker = true;
-        let broker = format!(
+        let broker_label = format!(
             "{} {} {}",
             registration.broker_name, registration.broker_id, registration.broker_addr
         );
 
         match self.state.register(registration, connection, &config) {
-            Ok(result) => self.registration_reply(result, &broker, &config),
+            Ok(result) => self.registration_reply(result, &broker_label, &config),
             Err(error) => {
                 match error {
                     RegistrationError::FullRegistrationRequired => tracing::warn!(
-                        "refused a registration with a single topic, because its broker is unknown: {broker}"
+                        "refused a registration with a single topic, because its broker is unknown: {broker_label}"
                     ),
                     RegistrationError::TooManyBrokers(_) => {
-                        tracing::warn!("refused the registration of {broker}: {error}");
+                        tracing::warn!("refused the registration of {broker_label}: {error}");
                     }
                 }
                 RemotingCommand::error(response::SYSTEM_ERROR, error.to_string())
@@ -427,26 +448,27 @@ impl NamesrvRequestProcessor {
         }
     }
 
-    /// Builds the response to an accepted registration, and logs its problems. `broker` names the
-    /// broker in the log.
+    /// Builds the response to an accepted registration, and logs the problems that `result`
+    /// reports. `broker_label` identifies the broker in the log.
     fn registration_reply(
         &self,
         result: RegisterBrokerResult,
-        broker: &str,
+        broker_label: &str,
         config: &NamesrvConfig,
     ) -> RemotingCommand {
         if let Some(replaced) = result.replaced_broker_addr {
             tracing::warn!(
-                "two brokers have the same brokerName and brokerId: {broker} takes the place of {replaced}, which clients no longer reach. Give one of them another brokerName"
+                "two brokers have the same brokerName and brokerId: {broker_label} takes the place of {replaced}, which clients no longer reach. Give one of them another brokerName"
             );
         }
 
         let mut reply = success();
         if let Some(error) = result.omitted_routes {
-            tracing::warn!("new topics of {broker} get no route: {error}");
+            tracing::warn!("new topics of {broker_label} get no route: {error}");
             reply = reply.with_remark(error.to_string());
         }
 
+        // A slave learns from these fields where its master is.
         if let Some(master_addr) = result.master_addr {
             reply = reply.with_ext("masterAddr", master_addr);
         }
@@ -466,14 +488,14 @@ impl NamesrvRequestProcessor {
 
     fn unregister(&self, command: &RemotingCommand) -> Result<RemotingCommand, CustomHeaderError> {
         let unregistration = BrokerUnregistration {
-            cluster: field(command, "clusterName")?.to_owned(),
-            broker_name: field(command, "brokerName")?.to_owned(),
-            broker_addr: field(command, "brokerAddr")?.to_owned(),
+            cluster: required_field(command, "clusterName")?.to_owned(),
+            broker_name: required_field(command, "brokerName")?.to_owned(),
+            broker_addr: required_field(command, "brokerAddr")?.to_owned(),
             broker_id: broker_id(command)?,
             closed_connection: None,
         };
 
-        Ok(if self.state.submit(unregistration) {
+        Ok(if self.state.queue_unregistration(unregistration) {
             success()
         } else {
             RemotingCommand::error(
@@ -574,7 +596,7 @@ impl NamesrvRequestProcessor {
 
         self.respond_blocking(connection, command, move |state| {
             let stored = state.kv.write().put(&namespace, &key, &value);
-            state.kv_stored(stored)
+            state.kv_change_response(stored)
         })
     }
 
@@ -589,7 +611,7 @@ impl NamesrvRequestProcessor {
         };
         self.respond_blocking(connection, command, move |state| {
             let stored = state.kv.write().delete(&namespace, &key);
-            state.kv_stored(stored)
+            state.kv_change_response(stored)
         })
     }
 
@@ -637,14 +659,17 @@ impl NamesrvRequestProcessor {
         })
     }
 
-    /// Runs `work` on a blocking thread, and sends the response from there. Returns a response only
-    /// if too many requests are already waiting.
+    /// Runs `work` on a blocking thread, which also sends the response, and returns `None`. If too
+    /// many requests are already waiting, `work` is not run and a `SYSTEM_BUSY` response is
+    /// returned.
     fn respond_blocking(
         &self,
         connection: &Arc<Connection>,
         command: &RemotingCommand,
         work: impl FnOnce(&NamesrvState) -> RemotingCommand + Send + 'static,
     ) -> Option<RemotingCommand> {
+        // Charge the request's size against the limit on waiting requests, until `work` has
+        // finished.
         let field_bytes: usize = command
             .ext_fields
             .iter()
@@ -716,9 +741,13 @@ fn parse_registration(
     let body = decode_registration_body(command)?;
     let tables = body.topic_config_serialize_wrapper;
 
-    let broker_name = required(command, "brokerName").ok_or(MalformedRegistration::BlankBroker)?;
-    let broker_addr = required(command, "brokerAddr").ok_or(MalformedRegistration::BlankBroker)?;
+    let broker_name =
+        non_empty_field(command, "brokerName").ok_or(MalformedRegistration::BlankBroker)?;
+    let broker_addr =
+        non_empty_field(command, "brokerAddr").ok_or(MalformedRegistration::BlankBroker)?;
 
+    // Our brokers split a large topic table over several registrations. Each names the range of
+    // topics that it covers.
     let topic_range = TopicNameRange {
         after: text(command, TABLE_AFTER).map(str::to_owned),
         up_to: text(command, TABLE_UP_TO).map(str::to_owned),
@@ -726,7 +755,7 @@ fn parse_registration(
     let is_partial = topic_range.after.is_some() || topic_range.up_to.is_some();
 
     Ok(BrokerRegistration {
-        cluster: field(command, "clusterName")?.to_owned(),
+        cluster: required_field(command, "clusterName")?.to_owned(),
         broker_name,
         broker_addr,
         broker_id: broker_id(command)?,
@@ -744,8 +773,9 @@ fn parse_registration(
     })
 }
 
-/// Filters a route like upstream's `ZoneRouteRPCHook`. It keeps the brokers in the zone, and also
-/// groups without a master, because nobody sends to them.
+/// Filters a route like upstream's `ZoneRouteRPCHook`. It keeps the broker groups whose names
+/// satisfy `in_zone`. It also keeps groups without a master in any zone: producers do not send to
+/// them, but consumers must still be able to read their messages.
 fn filter_by_zone(route: &mut TopicRouteData, in_zone: impl Fn(&str) -> bool) {
     let should_keep = |group: &BrokerData| {
         let has_master = group
@@ -799,7 +829,10 @@ fn text<'a>(command: &'a RemotingCommand, key: &str) -> Option<&'a str> {
 
 /// The namespace and key of a KV entry, or an error response if either is missing.
 fn namespace_and_key(command: &RemotingCommand) -> Result<(String, String), RemotingCommand> {
-    match (required(command, "namespace"), required(command, "key")) {
+    match (
+        non_empty_field(command, "namespace"),
+        non_empty_field(command, "key"),
+    ) {
         (Some(namespace), Some(key)) => Ok((namespace, key)),
         _ => Err(RemotingCommand::error(
             response::SYSTEM_ERROR,
@@ -809,14 +842,17 @@ fn namespace_and_key(command: &RemotingCommand) -> Result<(String, String), Remo
 }
 
 /// The value of a field, unless it is missing or empty.
-fn required(command: &RemotingCommand, key: &str) -> Option<String> {
+fn non_empty_field(command: &RemotingCommand, key: &str) -> Option<String> {
     text(command, key)
         .filter(|v| !v.is_empty())
         .map(str::to_owned)
 }
 
 /// A field that must be present, but may be empty.
-fn field<'a>(command: &'a RemotingCommand, key: &str) -> Result<&'a str, CustomHeaderError> {
+fn required_field<'a>(
+    command: &'a RemotingCommand,
+    key: &str,
+) -> Result<&'a str, CustomHeaderError> {
     text(command, key).ok_or_else(|| CustomHeaderError::missing(key))
 }
 
@@ -827,7 +863,7 @@ fn with_field(
     key: &str,
     serve: impl FnOnce(&str) -> RemotingCommand,
 ) -> RemotingCommand {
-    field(command, key).map_or_else(invalid_header, serve)
+    required_field(command, key).map_or_else(invalid_header, serve)
 }
 
 fn number<T: FromStr>(

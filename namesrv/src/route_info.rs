@@ -36,9 +36,11 @@ const FLAG_UNIT: i32 = 1;
 /// Bit 1 of `TopicSysFlag`: the topic has unit subscriptions.
 const FLAG_UNIT_SUB: i32 = 2;
 
-/// Identifies a connection; newer connections have higher ids. A broker's entry belongs to the
-/// newest connection that has registered it, because a request from a connection that the broker
-/// has abandoned may be read last.
+/// Identifies a connection; newer connections have higher ids.
+///
+/// A broker's entry belongs to the newest connection through which it has registered, not to the
+/// connection of the last registration. The two can differ, because a request on a connection that
+/// the broker has abandoned may be read late.
 pub type ConnectionId = u64;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -96,7 +98,8 @@ struct GroupJoin {
     /// Whether the broker's id is lower than the group's previous minimum.
     lowers_min_id: bool,
     /// Whether the broker is the slave with the lowest id in a group without a master. Its topics
-    /// then define the group's routes.
+    /// then define the group's routes. Old brokers, which do not send `enableActingMaster`, never
+    /// qualify.
     is_prime_slave: bool,
 }
 
@@ -227,8 +230,9 @@ pub struct RouteInfoManager {
     live_brokers: HashMap<BrokerAddrInfo, BrokerLiveInfo>,
     filter_servers: HashMap<BrokerAddrInfo, Vec<String>>,
     static_topic_mappings: BTreeMap<String, BTreeMap<String, TopicQueueMappingInfo>>,
-    /// The groups whose master had a writable topic in its last full registration. A group that is
-    /// removed on purpose is made read-only first, so it is not in this set.
+    /// The groups that are expected to have a registered broker: their master had a writable topic
+    /// in its last full registration. A group that is removed on purpose is made read-only first,
+    /// so it is not in this set.
     expected_broker_groups: BTreeSet<String>,
 }
 
@@ -237,6 +241,9 @@ const MAX_MISSING_BROKER_GROUPS: usize = 256;
 
 impl RouteInfoManager {
     /// REGISTER_BROKER (103): adds or refreshes a broker and the routes of its topics.
+    ///
+    /// If a broker with a higher state version holds the same name and id, the registration is
+    /// stale. It is then ignored, and the sender is no longer considered live.
     pub fn register(
         &mut self,
         registration: BrokerRegistration,
@@ -250,16 +257,19 @@ impl RouteInfoManager {
         }
         self.check_admission(&registration, &key, options)?;
 
-        // Count the routes first: `join` holds a reference to the group's name, which `route_count`
-        // would take for a route.
+        // Count the routes before joining. `route_count` counts the references to each group's
+        // name, so it would mistake the reference in `join` for a route.
         let free_routes = options.max_routes.saturating_sub(self.route_count());
         let join = self.join_group(&registration);
 
         let mut result = RegisterBrokerResult::default();
         let is_master = registration.broker_id == MASTER_ID;
+
+        // Only one member defines a group's routes: the master or, if there is none, the prime
+        // slave (the one with the lowest id).
         if is_master || join.is_prime_slave {
             if options.delete_topic_with_registration {
-                self.delete_missing(&registration);
+                self.delete_unlisted_topics(&registration);
             }
             let has_omitted_topics = self.update_queues(&registration, &key, &join, free_routes);
             result.omitted_routes = has_omitted_topics.then_some(TooManyRoutes(options.max_routes));
@@ -269,9 +279,11 @@ impl RouteInfoManager {
             self.update_expected_groups(&registration);
         }
 
-        // This comes after `update_queues`, which compares with the previous data version.
+        // This must come after `update_queues`, which needs the broker's previous data version.
         self.update_live_info(&registration, key, now_ms);
 
+        // Report a live broker that this one has displaced, tell a slave where its master is, and
+        // announce a new lowest id to the group.
         result.replaced_broker_addr = join.previous_addr.filter(|addr| {
             *addr != registration.broker_addr && self.has_live_conflict(&registration, addr, now_ms)
         });
@@ -287,7 +299,8 @@ impl RouteInfoManager {
         Ok(result)
     }
 
-    /// Whether another live broker holds the registration's name and id with a higher state version.
+    /// Whether another live broker holds the registration's name and id with a higher state
+    /// version.
     fn is_superseded(&self, registration: &BrokerRegistration) -> bool {
         self.member_addr(&registration.broker_name, registration.broker_id)
             .filter(|holder_addr| *holder_addr != registration.broker_addr)
@@ -308,6 +321,8 @@ impl RouteInfoManager {
         let is_known_id = self
             .member_addr(&registration.broker_name, registration.broker_id)
             .is_some();
+
+        // A registration with a single topic is incremental.
         if !is_known_id && registration.topics.len() == 1 {
             return Err(RegistrationError::FullRegistrationRequired);
         }
@@ -324,6 +339,7 @@ impl RouteInfoManager {
     }
 
     /// Adds the broker to its group and the group to its cluster, and creates them if necessary.
+    /// Returns how this has changed the group.
     fn join_group(&mut self, registration: &BrokerRegistration) -> GroupJoin {
         let BrokerRegistration {
             cluster,
@@ -351,20 +367,24 @@ impl RouteInfoManager {
         group.enable_acting_master = registration.enable_acting_master.unwrap_or(false);
         group.zone = registration.zone.clone();
 
-        // A broker whose id has changed, such as a promoted slave, loses its old id.
+        // An address has only one id. If the broker's id has changed, as for a promoted slave,
+        // remove the entry for its old id.
         let members = &mut group.addr_by_broker_id;
         let previous_min_id = members.keys().next().copied();
         members.retain(|id, addr| addr != broker_addr || id == broker_id);
         let previous_addr = members.insert(*broker_id, broker_addr.clone());
         let has_min_id = members.keys().next() == Some(broker_id);
 
+        // Only a broker that sends `enableActingMaster`, with either value, can stand in for a
+        // master. If a slave has the lowest id, the group has no master.
+        let knows_acting_master = registration.enable_acting_master.is_some();
+        let is_prime_slave = knows_acting_master && *broker_id != MASTER_ID && has_min_id;
+
         GroupJoin {
             broker_name: Arc::clone(&group.broker_name),
             previous_addr,
             lowers_min_id: previous_min_id.is_some_and(|min_id| *broker_id < min_id),
-            is_prime_slave: registration.enable_acting_master.is_some()
-                && *broker_id != MASTER_ID
-                && has_min_id,
+            is_prime_slave,
         }
     }
 
@@ -377,6 +397,8 @@ impl RouteInfoManager {
         join: &GroupJoin,
         mut free_routes: usize,
     ) -> bool {
+        // Existing routes need an update only if the broker's id is new in the group, or if its
+        // topic table has changed.
         let has_new_version = self
             .live_brokers
             .get(key)
@@ -387,10 +409,13 @@ impl RouteInfoManager {
 
         let mut has_omitted_topics = false;
         for (topic, config) in &registration.topics {
-            let existing = self.topics.get_mut(topic.as_str());
-            let has_route = existing
+            let topic_queues = self.topics.get_mut(topic.as_str());
+            let has_route = topic_queues
                 .as_ref()
                 .is_some_and(|queues| queues.contains(&registration.broker_name));
+
+            // Skip an existing route that is up to date, and a new route for which there is no
+            // room.
             if has_route {
                 if !updates_existing_routes {
                     continue;
@@ -416,7 +441,7 @@ impl RouteInfoManager {
                 topic_sys_flag: config.topic_sys_flag,
             };
 
-            match existing {
+            match topic_queues {
                 Some(queues) => queues.insert(queue),
                 None => {
                     let queues = self.topics.entry(topic.as_str().into()).or_default();
@@ -427,7 +452,8 @@ impl RouteInfoManager {
         has_omitted_topics
     }
 
-    /// Records, from a master's full registration, whether its group is expected to stay.
+    /// Records, from a master's full registration, whether its group is expected to stay. It is if
+    /// it has a writable topic; a read-only group may be about to be removed.
     fn update_expected_groups(&mut self, registration: &BrokerRegistration) {
         let limit = self.broker_groups.len() + MAX_MISSING_BROKER_GROUPS;
         let is_read_only = registration
@@ -496,7 +522,8 @@ impl RouteInfoManager {
     }
 
     /// The number of routes, that is, pairs of a topic and a broker group. Each route holds one
-    /// reference to its group's name, so the reference counts give the number.
+    /// reference to its group's name, and the group itself holds one more. So the routes can be
+    /// counted from the reference counts, without visiting the topics.
     fn route_count(&self) -> usize {
         let routes = |group: &BrokerGroupRouteEntry| Arc::strong_count(&group.broker_name) - 1;
         self.broker_groups.values().map(routes).sum()
@@ -523,8 +550,9 @@ impl RouteInfoManager {
             && !holder.is_expired(now_ms)
     }
 
-    /// Stores the broker's mappings of static topics. A complete table also removes the mappings
-    /// that it lacks; otherwise a new topic of the same name would look static.
+    /// Replaces the broker's mappings of static topics by those in the registration. If the
+    /// registration is a complete table or a range of one, the mappings that it lacks are removed;
+    /// otherwise a new topic of the same name would look static.
     fn update_mappings(&mut self, registration: &BrokerRegistration) {
         let is_covered = |topic: &str| match &registration.covered_topic_name_range {
             Some(range) => {
@@ -555,18 +583,23 @@ impl RouteInfoManager {
         });
     }
 
-    /// Removes the topics that a broker's complete table no longer contains.
-    fn delete_missing(&mut self, registration: &BrokerRegistration) {
-        // Removes this broker's queues from a topic that it no longer has, and returns whether the
-        // topic still has any queues.
-        let keep = |topic: &str, queues: &mut TopicQueueDataByBroker| {
+    /// Removes the broker's queues from the topics that its registration no longer lists, and
+    /// deletes the topics that are left without queues.
+    ///
+    /// This applies to all topics for a complete table, to the covered range for a part of a table,
+    /// and to none for an incremental registration.
+    fn delete_unlisted_topics(&mut self, registration: &BrokerRegistration) {
+        // Returns whether a topic is kept. If the registration does not list the topic, this first
+        // removes the broker's queues from it, and keeps it only if other brokers have queues.
+        let prune_topic = |topic: &str, queues: &mut TopicQueueDataByBroker| {
             registration.topics.contains_key(topic)
                 || queues.retain(|name| name != registration.broker_name)
         };
 
         let Some(covered) = &registration.covered_topic_name_range else {
             if is_full_registration(&registration.topics) {
-                self.topics.retain(|topic, queues| keep(topic, queues));
+                self.topics
+                    .retain(|topic, queues| prune_topic(topic, queues));
             }
             return;
         };
@@ -574,7 +607,8 @@ impl RouteInfoManager {
         let after = covered.after.as_deref();
         let up_to = covered.up_to.as_deref();
 
-        // `range_mut` panics if the start is after the end.
+        // Skip an empty or inverted range, because `range_mut` panics if the start is after the
+        // end.
         if after
             .zip(up_to)
             .is_some_and(|(after, up_to)| after >= up_to)
@@ -589,24 +623,29 @@ impl RouteInfoManager {
         let emptied_topics: Vec<Box<str>> = self
             .topics
             .range_mut::<str, _>(range)
-            .filter_map(|(topic, queues)| (!keep(topic, queues)).then(|| topic.clone()))
+            .filter_map(|(topic, queues)| (!prune_topic(topic, queues)).then(|| topic.clone()))
             .collect();
         for topic in emptied_topics {
             self.topics.remove(&topic);
         }
     }
 
-    /// Applies a batch of unregistrations with one pass over the topics.
+    /// Removes a batch of brokers, and updates their routes in a single pass over the topics.
+    ///
+    /// Returns a notification for each remaining group that has lost its member with the lowest id.
     pub fn unregister(&mut self, batch: &[BrokerUnregistration]) -> Vec<MinBrokerIdChange> {
         let mut removed_groups: BTreeSet<&str> = BTreeSet::new();
         let mut shrunk_groups: BTreeSet<&str> = BTreeSet::new();
-        // The groups that lose the member with the lowest id, each with that member's address.
+        // For each group that loses its member with the lowest id, the address of that member.
         let mut departed_min_members: BTreeMap<&str, &str> = BTreeMap::new();
 
         for broker in batch {
+            // If a closed connection caused the unregistration, but the broker's entry no longer
+            // belongs to that connection, the broker has reconnected. Keep it.
             let key = BrokerAddrInfo::new(&broker.cluster, &broker.broker_addr);
-            let owner = self.live_brokers.get(&key).map(|live| live.connection);
-            let is_stale = broker.closed_connection.is_some() && broker.closed_connection != owner;
+            let current_connection = self.live_brokers.get(&key).map(|live| live.connection);
+            let is_stale = broker.closed_connection.is_some()
+                && broker.closed_connection != current_connection;
             if is_stale {
                 continue;
             }
@@ -614,6 +653,8 @@ impl RouteInfoManager {
             self.live_brokers.remove(&key);
             self.filter_servers.remove(&key);
 
+            // Remove the broker from its group, and the group itself if the broker was its last
+            // member.
             let Some(group) = self.broker_groups.get_mut(&broker.broker_name) else {
                 continue;
             };
@@ -632,7 +673,7 @@ impl RouteInfoManager {
             }
         }
 
-        self.clean_routes(&removed_groups, shrunk_groups);
+        self.update_routes_after_departures(&removed_groups, shrunk_groups);
 
         departed_min_members
             .into_iter()
@@ -653,9 +694,13 @@ impl RouteInfoManager {
         }
     }
 
-    /// Deletes the routes of `removed_groups`, and makes the routes of `shrunk_groups` read-only if
-    /// only an acting master is left.
-    fn clean_routes(&mut self, removed_groups: &BTreeSet<&str>, shrunk_groups: BTreeSet<&str>) {
+    /// Deletes the routes of `removed_groups`. Of the `shrunk_groups`, which have lost a member, it
+    /// makes those read-only that have no master and have `enableActingMaster` set.
+    fn update_routes_after_departures(
+        &mut self,
+        removed_groups: &BTreeSet<&str>,
+        shrunk_groups: BTreeSet<&str>,
+    ) {
         let masterless_groups: BTreeSet<&str> = shrunk_groups
             .into_iter()
             .filter(|name| {
@@ -679,8 +724,12 @@ impl RouteInfoManager {
         self.remove_mappings(|_, broker| removed_groups.contains(broker));
     }
 
-    /// Builds the notification that a group's lowest broker id has changed. `offline_addr` is the
-    /// broker that has left, if any. `ha_addr` defaults to that of the member with the lowest id.
+    /// Builds the notification that a group's lowest broker id has changed, or returns `None` if
+    /// the group no longer exists.
+    ///
+    /// `offline_addr` is the broker that has left, or `None` if the change is due to a broker that
+    /// has joined. `ha_addr` is the replication address of the member with the lowest id; it is
+    /// looked up if it is not given.
     fn min_broker_id_notice(
         &self,
         broker_name: &str,
@@ -694,8 +743,9 @@ impl RouteInfoManager {
             Some(live.ha_server_addr.clone())
         });
 
-        // As in upstream's `chooseBrokerAddrsToNotify`: if a broker has left, all remaining members
-        // are notified. If one has joined, all others are.
+        // If a broker has left, notify all remaining members. If one has joined, it now has the
+        // lowest id, so notify all members except that one. This follows upstream's
+        // `chooseBrokerAddrsToNotify`.
         let recipients = group
             .addr_by_broker_id
             .iter()
@@ -759,6 +809,8 @@ impl RouteInfoManager {
             ..TopicRouteData::default()
         };
 
+        // The topic has one entry in `queues` for each broker group. Add each group's filter
+        // servers and addresses.
         for queue in queues.iter() {
             let name = &*queue.broker_name;
             let Some(group) = self.broker_groups.get(name) else {
@@ -774,20 +826,21 @@ impl RouteInfoManager {
                 }
             }
 
-            // In a read-only group without a master, present the slave with the lowest id as the master.
-            let mut data = broker_data(name, group);
+            // In a read-only group without a master, present the slave with the lowest id as the
+            // master (the acting master), so that requests that need a master still find a broker.
+            let mut group_data = broker_data(name, group);
             let allows_acting_master = options.support_acting_master
                 && group.enable_acting_master
                 && !topic.starts_with(SYNC_BROKER_MEMBER_GROUP_PREFIX);
             let is_read_only = queue.perm & PERM_WRITE == 0;
             if allows_acting_master
                 && is_read_only
-                && !data.broker_addrs.contains_key(&MASTER_ID)
-                && let Some((_, addr)) = data.broker_addrs.pop_first()
+                && !group_data.broker_addrs.contains_key(&MASTER_ID)
+                && let Some((_, addr)) = group_data.broker_addrs.pop_first()
             {
-                data.broker_addrs.insert(MASTER_ID, addr);
+                group_data.broker_addrs.insert(MASTER_ID, addr);
             }
-            route.broker_datas.push(data);
+            route.broker_datas.push(group_data);
         }
 
         route.topic_queue_mapping_by_broker = self.static_topic_mappings.get(topic).cloned();
@@ -850,8 +903,9 @@ impl RouteInfoManager {
             .collect()
     }
 
-    /// GET_SYSTEM_TOPIC_LIST_FROM_NS (304): names of clusters and brokers, and the address of one
-    /// broker that the tool can ask for more.
+    /// GET_SYSTEM_TOPIC_LIST_FROM_NS (304): returns the names of all clusters and broker groups,
+    /// which are system topics. Also returns the address of one broker, which the admin tool asks
+    /// for the remaining system topics.
     pub fn system_topics(&self) -> (BTreeSet<String>, Option<String>) {
         let mut list = BTreeSet::new();
         for (cluster, names) in &self.broker_names_by_cluster {
@@ -947,19 +1001,20 @@ impl RouteInfoManager {
         Ok(())
     }
 
-    /// WIPE_WRITE_PERM_OF_BROKER (205): returns the number of the broker's topics. Upstream counts
-    /// them all, changed or not.
+    /// WIPE_WRITE_PERM_OF_BROKER (205): makes all routes of a broker group read-only. Returns the
+    /// number of its topics, including those that were read-only already, as upstream does.
     pub fn wipe_write_perm(&mut self, broker_name: &str) -> usize {
         self.expected_broker_groups.remove(broker_name);
-        self.operate_write_perm(broker_name, |perm| perm & !PERM_WRITE)
+        self.change_permissions(broker_name, |perm| perm & !PERM_WRITE)
     }
 
-    /// ADD_WRITE_PERM_OF_BROKER (327).
+    /// ADD_WRITE_PERM_OF_BROKER (327): makes all routes of a broker group readable and writable.
+    /// Returns the number of its topics.
     pub fn add_write_perm(&mut self, broker_name: &str) -> usize {
-        self.operate_write_perm(broker_name, |_| PERM_READ_WRITE)
+        self.change_permissions(broker_name, |_| PERM_READ_WRITE)
     }
 
-    fn operate_write_perm(&mut self, broker_name: &str, change: impl Fn(i32) -> i32) -> usize {
+    fn change_permissions(&mut self, broker_name: &str, change: impl Fn(i32) -> i32) -> usize {
         let mut count = 0;
         for queue in self
             .topics
@@ -1033,8 +1088,8 @@ impl RouteInfoManager {
 /// Whether `topics` is a broker's complete table, as opposed to an increment with only the changed
 /// topics. A complete table contains the topics that every broker creates at start.
 ///
-/// Only a complete table may delete topics. Upstream also deletes after an increment, and its
-/// documentation warns about that.
+/// The distinction matters because only a complete table may delete the topics that it does not
+/// list. (Upstream also deletes them after an increment, and its documentation warns about that.)
 fn is_full_registration(topics: &BTreeMap<String, TopicConfig>) -> bool {
     topics.len() > 1 && topics.contains_key(SELF_TEST_TOPIC)
 }

@@ -111,9 +111,10 @@ impl NameServer {
         Self::start_as(config, true, None)
     }
 
-    /// Starts the name server of a single broker that is reached through a port mapping. `port` is
-    /// an additional port that serves all requests, but its responses contain the broker address
-    /// that `published` returns.
+    /// Starts the name server of a single broker that is reached through a port mapping.
+    ///
+    /// `port` is an additional port that serves all requests. In its responses, the broker's
+    /// address is replaced by the one that `published` returns for the client.
     pub async fn start_published(
         config: NamesrvConfig,
         port: u16,
@@ -130,6 +131,8 @@ impl NameServer {
         Self::start_as(config, false, None)
     }
 
+    /// Binds all ports and starts all tasks. Without `serves_routes`, only the controller runs.
+    /// `published` is the additional port and the address function of [`Self::start_published`].
     fn start_as(
         config: NamesrvConfig,
         serves_routes: bool,
@@ -137,6 +140,7 @@ impl NameServer {
     ) -> Result<Self, NamesrvStartError> {
         runtime::descriptors::raise_limit();
 
+        // Validate the configuration and load the files, before any port is opened.
         let ip: IpAddr = config
             .bind_address
             .parse()
@@ -146,6 +150,7 @@ impl NameServer {
         let server_config = build_server_config(&config, &tls)?;
         let kv = KvConfigManager::load(&config.kv_config_path)?;
 
+        // Bind the ports that serve routes.
         let configured_address = SocketAddr::new(ip, config.listen_port);
         let mut listeners = Vec::new();
         let mut main_address = None;
@@ -160,13 +165,15 @@ impl NameServer {
         }
         listeners.extend(bind_additional_listeners(&config, ip, published)?);
 
-        // If a later step fails, the guard stops the tasks that are already running.
+        // Start the controller, if it is enabled. If a later step fails, dropping the guard cancels
+        // `shutdown` and so stops the controller's tasks.
         let shutdown = CancellationToken::new();
         let stop_on_error = shutdown.clone().drop_guard();
         let controller = controller_settings
             .map(|settings| start_controller_server(settings, ip, &server_config, &tls, &shutdown))
             .transpose()?;
 
+        // Create the shared state, and serve probes and metrics.
         let http_address = SocketAddr::new(ip, config.http_port);
         let is_default_http_port = config.http_port_by_default;
         let (state, unregistrations) = NamesrvState::new(config, kv, Arc::clone(&tls));
@@ -178,6 +185,7 @@ impl NameServer {
         });
         let http = start_http(http_address, is_default_http_port, health.clone())?;
 
+        // Nothing can fail from here on. Serve the ports, and start the background tasks.
         let mut tasks = spawn_listeners(
             listeners,
             &server_config,
@@ -221,8 +229,9 @@ impl NameServer {
         self.http.as_ref().map(http::HealthServer::address)
     }
 
-    /// The result of `/livez`. Unlike `/readyz`, it does not wait for brokers, because they may not
-    /// be started until this probe succeeds.
+    /// Returns a function that gives the result of `/livez`, for the container's health check.
+    /// Unlike `/readyz`, it does not wait for a broker to register, because the brokers may be
+    /// started only after this check succeeds.
     pub(crate) fn liveness_probe(&self) -> impl Fn() -> Result<(), HealthProbeFailure> + use<> {
         let health = Arc::clone(&self.health);
         move || health.live()
@@ -276,7 +285,8 @@ fn build_server_config(
         memory: memory::cgroup::memory_limit().map_or(defaults.memory, MemoryBudget::within),
         requires_authentication: tls.checks_peers(),
         max_connections: usize::try_from(config.max_connections).unwrap_or(usize::MAX),
-        // Producers and consumers ask only for routes.
+        // Producers and consumers ask only for routes, so any other request is taken to come from a
+        // server.
         is_server_request: Some(|code| code != protocol::request_code::GET_ROUTEINFO_BY_TOPIC),
         idle_timeout: Duration::from_secs(config.server_channel_max_idle_time_seconds.max(1)),
         tls: Some(Arc::clone(tls)),
@@ -285,7 +295,9 @@ fn build_server_config(
     })
 }
 
-/// Binds the published port and the ports of `externalListeners`. Port 0 disables a listener.
+/// Binds the ports that serve routes in addition to the main port: the one for clients behind a
+/// port mapping (`published`), and those of `externalListeners`. A listener whose port is 0 is
+/// skipped.
 fn bind_additional_listeners(
     config: &NamesrvConfig,
     ip: IpAddr,

@@ -117,7 +117,7 @@ impl NamesrvState {
     }
 
     /// Queues an unregistration. Returns `false` if the queue is full.
-    pub(crate) fn submit(&self, unregistration: BrokerUnregistration) -> bool {
+    pub(crate) fn queue_unregistration(&self, unregistration: BrokerUnregistration) -> bool {
         self.unregistration_queue.try_send(unregistration).is_ok()
     }
 
@@ -129,11 +129,11 @@ impl NamesrvState {
             return;
         }
 
-        // If the queue is full, remove the broker directly, so that no dead broker stays in the
-        // routes.
+        // Queue the unregistrations. Apply those that do not fit into the queue right away, so that
+        // no dead broker stays in the routes.
         let overflow: Vec<_> = brokers
             .into_iter()
-            .filter(|broker| !self.submit(broker.clone()))
+            .filter(|broker| !self.queue_unregistration(broker.clone()))
             .collect();
         if !overflow.is_empty() {
             self.unregister(&overflow);
@@ -185,12 +185,14 @@ impl NamesrvState {
     /// Removes the brokers that have been silent for longer than their timeout at `now_ms`, and
     /// closes their connections.
     pub(crate) fn expire(&self, now_ms: i64) {
+        // Usually no broker has expired. Check that with the read lock, which does not block route
+        // requests.
         if self.routes.read().expired(now_ms).is_empty() {
             return;
         }
 
-        // The search and the removal happen under one lock, so that a broker that registers in
-        // between is kept.
+        // Search again under the same write lock as the removal. Otherwise a broker that registers
+        // between the search and the removal would be removed.
         let (expired, notices) = {
             let mut routes = self.routes.write();
             let expired = routes.expired(now_ms);
@@ -198,6 +200,8 @@ impl NamesrvState {
             (expired, notices)
         };
 
+        // Close the connection of each expired broker. Despite its name, `closed_connection` is
+        // still open at this point.
         for broker in &expired {
             tracing::warn!(
                 "removed the broker {} of {} (brokerId {}), which has been silent for too long",
@@ -254,26 +258,30 @@ impl NamesrvState {
 
     /// Turns the result of a KV change into a response. A failure is also logged, because the
     /// client may ignore the response.
-    pub(crate) fn kv_stored(
+    pub(crate) fn kv_change_response(
         &self,
         result: Result<(), kv_config::KvConfigError>,
     ) -> RemotingCommand {
-        let mut outage = self.kv_failure_log_throttle.lock();
+        let mut failure_log_throttle = self.kv_failure_log_throttle.lock();
         let Err(error) = result else {
-            if outage.record_success(Instant::now()).is_some() {
+            if failure_log_throttle
+                .record_success(Instant::now())
+                .is_some()
+            {
                 tracing::info!("the KV tables are saved again");
             }
             return RemotingCommand::response(response::SUCCESS);
         };
 
-        if outage.record_failure(Instant::now(), &error.to_string()) {
+        if failure_log_throttle.record_failure(Instant::now(), &error.to_string()) {
             tracing::error!("a change of the KV tables was refused: {error}");
         }
         RemotingCommand::error(response::SYSTEM_ERROR, error.to_string())
     }
 
-    /// UPDATE_NAMESRV_CONFIG (318). If the file cannot be written, the change is kept in memory,
-    /// and the response says so.
+    /// UPDATE_NAMESRV_CONFIG (318): applies `properties` to the running configuration, and saves it
+    /// to the configuration file. If the file cannot be written, the change still takes effect in
+    /// memory, and the response's remark says so.
     pub(crate) fn update_config(&self, properties: &Properties) -> RemotingCommand {
         let (new_config, warnings) = match self.config.load().updated(properties) {
             Ok(updated) => updated,
@@ -290,6 +298,8 @@ impl NamesrvState {
         });
         self.config.store(Arc::new(new_config));
 
+        // The request succeeds in any case. Warnings and a failed write are logged and returned as
+        // the remark.
         let mut remarks: Vec<String> = warnings.iter().map(ToString::to_string).collect();
         if let Err(e) = write_result {
             remarks.push(format!(

@@ -34,8 +34,8 @@ impl Error {
         }
     }
 
-    /// Whether only a person can resolve the error. Other rejections by the API server may end by
-    /// themselves, for example when a quota has room again.
+    /// Whether only a person can resolve the error. This is narrower than [`Self::is_permanent`]:
+    /// some refusals of the API server end by themselves, for example when a quota has room again.
     pub(crate) fn needs_user(&self) -> bool {
         match self {
             Self::Foreign { .. } | Self::Secret { .. } => true,
@@ -46,7 +46,8 @@ impl Error {
         }
     }
 
-    /// Whether the next attempt will fail as well, unless the user does something.
+    /// Whether an immediate retry would fail as well, because the request was refused and not just
+    /// lost.
     pub(crate) fn is_permanent(&self) -> bool {
         match self {
             Self::Foreign { .. } | Self::Secret { .. } => true,

@@ -201,7 +201,7 @@ impl FakeKube {
             Some("test".to_owned()),
             vec![NAMESPACE.to_owned()],
         );
-        context.fleet_age = Duration::ZERO;
+        context.fleet_cache_ttl = Duration::ZERO;
         Arc::new(context)
     }
 

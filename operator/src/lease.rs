@@ -38,13 +38,14 @@ enum LeaderLeaseAction {
 /// What a candidate has observed of the Lease.
 #[derive(Debug, Default)]
 struct LeaderLeaseObserver {
-    /// The last content of the Lease that another replica holds, and when it was first observed.
+    /// The content of the Lease when another replica was last seen to hold it, and when that
+    /// content was first observed.
     last_seen: Option<(LeaseSpec, Instant)>,
 }
 
 impl LeaderLeaseObserver {
     /// Records the current `spec` of the Lease, and decides what the candidate `identity` does.
-    fn next(&mut self, spec: &LeaseSpec, identity: &str, now: Instant) -> LeaderLeaseAction {
+    fn decide(&mut self, spec: &LeaseSpec, identity: &str, now: Instant) -> LeaderLeaseAction {
         let holder = spec.holder_identity.as_deref().unwrap_or_default();
         if holder == identity || holder.is_empty() {
             return LeaderLeaseAction::Take;
@@ -75,7 +76,7 @@ pub struct LeaderElector {
     api: Api<Lease>,
     name: String,
     identity: String,
-    watch: LeaderLeaseObserver,
+    observer: LeaderLeaseObserver,
 }
 
 impl LeaderElector {
@@ -84,7 +85,7 @@ impl LeaderElector {
             api: Api::namespaced(client, namespace),
             name: name.to_owned(),
             identity: identity.to_owned(),
-            watch: LeaderLeaseObserver::default(),
+            observer: LeaderLeaseObserver::default(),
         }
     }
 
@@ -134,8 +135,8 @@ impl LeaderElector {
                 "the Lease could not be renewed: stopping"
             );
             term.cancel();
-            // A controller that is still listing its objects ignores the cancellation. Wait only
-            // until another replica may take over.
+            // Wait for `work` to end, but only until another replica may take over. A controller
+            // that is still listing its objects ignores the cancellation.
             let _ = tokio::time::timeout(DURATION - RENEW_DEADLINE, running_work).await;
         }
         is_lost
@@ -165,6 +166,8 @@ impl LeaderElector {
         }
     }
 
+    /// Creates the Lease, or writes this replica into it if it is ours, free or expired. Returns
+    /// false if another replica holds it.
     async fn take_or_renew(&mut self) -> kube::Result<bool> {
         let now = MicroTime(Timestamp::now());
         let Some(mut lease) = self.api.get_opt(&self.name).await? else {
@@ -182,7 +185,7 @@ impl LeaderElector {
         };
 
         let spec = lease.spec.take().unwrap_or_default();
-        if self.watch.next(&spec, &self.identity, Instant::now()) == LeaderLeaseAction::Wait {
+        if self.observer.decide(&spec, &self.identity, Instant::now()) == LeaderLeaseAction::Wait {
             return Ok(false);
         }
 
@@ -244,6 +247,8 @@ pub async fn leader(client: Client, namespace: &str, name: &str) -> anyhow::Resu
     loop {
         let spec = api.get_opt(name).await?.and_then(|lease| lease.spec);
         let holder = spec.as_ref().and_then(|spec| spec.holder_identity.clone());
+
+        // The Lease has been renewed once it differs from the first version that had a holder.
         if let Some(holder) = holder.filter(|holder| !holder.is_empty())
             && first_spec.get_or_insert_with(|| spec.clone()) != &spec
         {

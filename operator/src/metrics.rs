@@ -29,8 +29,8 @@ struct ConditionMetricLabels {
     condition: &'static str,
 }
 
-/// The conditions that are exported as metrics. The other conditions only repeat these for other
-/// tools.
+/// The conditions that are exported as metrics. The other conditions carry the same information, in
+/// the form that other tools expect.
 const CONDITIONS: [&str; 7] = [
     READY,
     AVAILABLE,
@@ -161,7 +161,8 @@ impl OperatorMetrics {
         for (labels, condition) in condition_labels(namespace, name) {
             let current = conditions.iter().find(|c| c.type_ == condition);
             match current.map(|c| c.status.as_str()) {
-                // The series is removed, because 0 would report an outage that nobody has observed.
+                // Availability is unknown, so remove its series. A 0 would report an outage that
+                // nobody has observed.
                 Some("Unknown") if condition == AVAILABLE => drop(self.conditions.remove(&labels)),
                 status => {
                     let value = i64::from(status == Some("True"));

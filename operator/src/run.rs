@@ -94,6 +94,8 @@ async fn serve(args: OperatorRunArgs) -> anyhow::Result<()> {
     let shutdown = CancellationToken::new();
     let signals = spawn_signal_handler(shutdown.clone())?;
 
+    // Serve the probes before connecting. They report the operator as started once it has checked
+    // that it can list its resources.
     let metrics = Arc::new(OperatorMetrics::default());
     let health = Arc::new(OperatorHealth {
         metrics: metrics.clone(),
@@ -104,7 +106,7 @@ async fn serve(args: OperatorRunArgs) -> anyhow::Result<()> {
 
     tokio::spawn(trim_memory());
     let client = kubernetes_client().await?;
-    check(&client, &args).await?;
+    check_crds(&client, &args).await?;
     health.started.store(true, Ordering::Relaxed);
 
     let context = ReconcileContext::new(
@@ -125,6 +127,7 @@ async fn serve(args: OperatorRunArgs) -> anyhow::Result<()> {
         "serving RocketClusters"
     );
 
+    // The three controllers run for one term as the leader, until `term` is cancelled.
     let topics = Arc::new(topics::MetadataReconcileContext {
         context: context.clone(),
         brokers: Arc::new(RemotingMetadataAdmin::default()),
@@ -148,8 +151,8 @@ async fn serve(args: OperatorRunArgs) -> anyhow::Result<()> {
     let namespace = &args.pod_namespace;
     let lease = &args.lease_name;
     let candidate = || LeaderElector::new(client.clone(), namespace, lease, &args.pod_name);
-    // After losing the Lease, this replica becomes a candidate again: perhaps the API server was
-    // only slow.
+    // `lead` returns true if the Lease was lost, and false at shutdown. After a loss, this replica
+    // becomes a candidate again: perhaps the API server was only slow.
     while candidate().lead(shutdown.clone(), &work).await {
         metrics.set_leader(false);
     }
@@ -189,7 +192,7 @@ pub fn check_installation(args: OperatorRunArgs) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Runtime::new().context("cannot start threads")?;
     runtime.block_on(async {
         let client = kubernetes_client().await?;
-        check(&client, &args).await?;
+        check_crds(&client, &args).await?;
         let leader = lease::leader(client, &args.pod_namespace, &args.lease_name).await?;
         println!("RocketClusters can be read, and {leader} leads");
         Ok(())
@@ -198,7 +201,7 @@ pub fn check_installation(args: OperatorRunArgs) -> anyhow::Result<()> {
 
 /// Checks that every CRD is installed and that the operator may list its objects. Without this
 /// check at startup, either mistake would show only as watches that fail repeatedly.
-async fn check(client: &Client, args: &OperatorRunArgs) -> anyhow::Result<()> {
+async fn check_crds(client: &Client, args: &OperatorRunArgs) -> anyhow::Result<()> {
     check_crd_served::<RocketCluster>(client, args).await?;
     check_crd_served::<RocketTopic>(client, args).await?;
     check_crd_served::<RocketConsumerGroup>(client, args).await?;

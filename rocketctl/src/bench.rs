@@ -102,23 +102,31 @@ impl CommonBenchArgs {
         Ok(())
     }
 
-    /// Returns the workload that the options describe.
-    fn load(&self, kind: BenchWorkloadKind, local_broker: Option<String>) -> Result<BenchWorkload> {
+    /// Returns the workload that the options describe. `local_broker` is the address of the local
+    /// cluster's broker that `--broker` names, or of its first broker without that option.
+    fn workload(
+        &self,
+        kind: BenchWorkloadKind,
+        local_broker: Option<String>,
+    ) -> Result<BenchWorkload> {
         self.validate()?;
 
-        // An explicit host:port takes precedence over a broker of the local cluster.
+        // An explicit host:port takes precedence over a broker of the local cluster. A pod name
+        // that the local cluster does not have is passed on, so that `resolve` reports it.
         let address = match self.broker.as_deref() {
             Some(address) if address.contains(':') => Some(address),
             pod_name => local_broker.as_deref().or(pod_name),
         };
         let broker = resolve(address.unwrap_or("127.0.0.1:10911"))?;
 
+        // The broker's CPU time can be measured only if its process runs on this machine.
         let broker_pid = match self.pid {
             Some(pid) => Some(pid),
             None if broker.ip().is_loopback() => process::listener_of(broker),
             None => None,
         };
 
+        // `sends` supplies only the defaults for the remaining fields: `kind` overrides its kind.
         Ok(BenchWorkload {
             kind,
             topic: self.topic.clone(),
@@ -161,7 +169,7 @@ pub(crate) fn run(command: &BenchCommand, local_broker: Option<String>) -> Resul
         BenchCommand::Pull { common, count } => (common, BenchWorkloadKind::Pull { count: *count }),
     };
 
-    let report = load::run(&common.load(kind, local_broker)?)?;
+    let report = load::run(&common.workload(kind, local_broker)?)?;
     if common.output == "json" {
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else {
@@ -181,6 +189,7 @@ pub(crate) fn run(command: &BenchCommand, local_broker: Option<String>) -> Resul
     Ok(())
 }
 
+/// Prints the throughput, the latencies and the CPU usage of a benchmark.
 fn print_report(report: &BenchLoadReport) {
     println!(
         "{:>18} × {} in flight, {:.1} s: {}, {}",
@@ -204,14 +213,14 @@ fn print_report(report: &BenchLoadReport) {
         ),
     }
 
+    let bottleneck_warning = if report.void {
+        "   INVALID: the load generator was the bottleneck"
+    } else {
+        ""
+    };
     println!(
         "{:>14.2} cores used by this generator{}",
-        report.client_cores,
-        if report.void {
-            "   INVALID: the load generator was the bottleneck"
-        } else {
-            ""
-        }
+        report.client_cores, bottleneck_warning
     );
 
     if let Some(lateness_ms) = report.lateness_p99_ms {

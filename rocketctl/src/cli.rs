@@ -140,8 +140,9 @@ impl Command {
         )
     }
 
-    /// Returns why a global option has no effect on this command, or `None` if it has one. Such a
-    /// call is rejected, because it would act on a different cluster than the user expects.
+    /// Returns why the global option with the clap ID `option` has no effect on this command, or
+    /// `None` if it has an effect. Giving an option without effect is a usage error, because the
+    /// command would act on a different cluster than the user expects.
     fn unsupported_option_reason(&self, option: &str) -> Option<&'static str> {
         match (self, option) {
             (Self::Up(_), "local") => Some("the file determines the cluster"),
@@ -174,7 +175,8 @@ pub fn main(mut args: Vec<OsString>) -> ExitCode {
         return container::health::check();
     }
 
-    // Commands written for Apache's image wrap the program in a shell, as in `sh mqbroker`.
+    // Command lines written for Apache's image wrap the program in a shell, as in `sh mqbroker`.
+    // Strip that wrapper, unless the arguments already select a program.
     if MulticallProgram::pick(&args).is_none() {
         args = match start_command::unwrap(args, &container::installation::variable) {
             Ok(args) => args,
@@ -212,8 +214,9 @@ fn run_kubectl_plugin(args: &[OsString]) -> ExitCode {
 fn run_rocketctl(args: &[OsString]) -> ExitCode {
     let code = run_arguments(args);
 
-    // For `health`, the exit codes 1 and 2 describe the cluster, so a failure of the command itself
-    // needs a different code.
+    // `health` uses the exit codes 1 and 2 to describe the cluster, and exits with them directly. A
+    // failure that arrives here is one of the command itself, so it needs a different code. Parse
+    // leniently, because the failure may be a usage error.
     let lenient_parser = Cli::command().ignore_errors(true);
     let is_health = |matches: ArgMatches| matches.subcommand_name() == Some("health");
     if code != ExitCode::SUCCESS
@@ -235,6 +238,9 @@ fn run_arguments(args: &[OsString]) -> ExitCode {
 
     let global = cli.global.clone();
     let needs_brokers = cli.command.needs_registered_brokers();
+
+    // If no broker is registered, report that instead of the error that it caused. Skip this check
+    // if a server did not answer, because that error is already the real cause.
     let result = run(cli).map_err(|error| {
         let is_unanswered = error
             .chain()
@@ -248,12 +254,14 @@ fn run_arguments(args: &[OsString]) -> ExitCode {
     finish("rocketctl", result)
 }
 
-/// Answers the container's health check. A container that runs neither a broker nor a name server
-/// is healthy as long as its command runs.
+/// Starts answering the container's health check, always with "healthy". A container that runs
+/// neither a broker nor a name server is healthy as long as its command runs.
 fn report_healthy() {
     container::health::serve(None, || Ok::<(), Infallible>(()));
 }
 
+/// Parses `rocketctl`'s own command line, and rejects global options that have no effect on the
+/// command.
 fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
     let matches = help::decorate(Cli::command()).try_get_matches_from(args)?;
     let mut cli = Cli::from_arg_matches(&matches).map_err(|e| e.format(&mut Cli::command()))?;
@@ -264,6 +272,8 @@ fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
         cli.global.namesrv = None;
     }
 
+    // Only an option on the command line is rejected. An environment variable may be meant for
+    // other commands, so it is ignored.
     for (option, flag) in [("namesrv", "-n"), ("local", "--local")] {
         if is_given(&matches, option)
             && let Some(reason) = cli.command.unsupported_option_reason(option)
@@ -277,7 +287,6 @@ fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
 }
 
 /// Whether the option was written on the command line, rather than taken from the environment.
-/// Commands that cannot use an environment variable simply ignore it.
 fn is_given(matches: &ArgMatches, option: &str) -> bool {
     matches.value_source(option) == Some(ValueSource::CommandLine)
 }
@@ -337,7 +346,8 @@ fn missing_brokers_error(global: &GlobalArgs) -> Option<anyhow::Error> {
     is_empty.then(|| anyhow::anyhow!("no broker is registered with {name_servers}: {hint}"))
 }
 
-/// Prints clap's output, which is a usage error, the help or the version, and returns its exit code.
+/// Prints clap's output, which is a usage error, the help or the version, and returns its exit
+/// code.
 fn print_parse_error(error: &clap::Error) -> ExitCode {
     let _ = error.print();
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2))
@@ -354,6 +364,8 @@ fn is_closed_pipe(error: &anyhow::Error) -> bool {
 /// Sets up the health check, signal handling, credentials and output for the command.
 fn prepare_process(cli: &Cli) -> anyhow::Result<()> {
     let global = &cli.global;
+
+    // `standalone` answers the health check itself.
     if !matches!(cli.command, Command::Standalone(_)) {
         report_healthy();
     }
@@ -367,7 +379,7 @@ fn prepare_process(cli: &Cli) -> anyhow::Result<()> {
     if !matches!(cli.command, Command::Backup(_) | Command::Completion { .. }) {
         connect_as(CliCredentialSources {
             prefers_local_credentials: matches!(cli.command, Command::Up(_) | Command::Status(_)),
-            ..global.identity()?
+            ..global.credential_sources()?
         });
     }
 
@@ -380,6 +392,7 @@ fn prepare_process(cli: &Cli) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Prepares the process, and dispatches to the implementation of the command.
 fn run(cli: Cli) -> anyhow::Result<()> {
     prepare_process(&cli)?;
 
@@ -429,10 +442,11 @@ fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Console(args) => console::run(&global.name_servers()?, &args),
         #[cfg(target_os = "linux")]
         Command::Bench(command) => {
-            let local = global
+            // Without a matching local broker, `bench` gets `None` and relies on its own options.
+            let local_target = global
                 .data_root()
                 .and_then(|root| local_broker(&root, global.local.as_deref(), command.broker()));
-            crate::bench::run(&command, local.ok())
+            crate::bench::run(&command, local_target.ok())
         }
         // `MulticallProgram::pick` handles these commands. They only get here if options come
         // before the command's name.
@@ -451,7 +465,8 @@ fn run(cli: Cli) -> anyhow::Result<()> {
 
 /// Shows the brokers of a remote cluster if one is selected, and otherwise the local clusters.
 fn run_status(global: &GlobalArgs, mut args: StatusArgs) -> anyhow::Result<()> {
-    let is_remote = global.is_remote || (args.cluster.is_none() && global.has_remote_variable());
+    let is_remote =
+        global.is_remote || (args.cluster.is_none() && global.has_remote_name_servers());
     if !is_remote {
         args.cluster = global.local_cluster(args.cluster);
         return commands::status(&global.data_root()?, &args);

@@ -28,30 +28,33 @@ pub(crate) struct CliCredentialSources {
     pub(crate) prefers_local_credentials: bool,
 }
 
-static IDENTITY: Mutex<Option<CliCredentialSources>> = Mutex::new(None);
+static CREDENTIAL_SOURCES: Mutex<Option<CliCredentialSources>> = Mutex::new(None);
 
 /// Sets how [`client`] connects.
-pub(crate) fn connect_as(identity: CliCredentialSources) {
-    *IDENTITY.lock() = Some(identity);
+pub(crate) fn connect_as(sources: CliCredentialSources) {
+    *CREDENTIAL_SOURCES.lock() = Some(sources);
 }
 
 /// Returns the settings for a new client of `servers`, a list of `host:port` separated by `;`.
+///
+/// If the servers belong to a local cluster, that cluster's credentials and TLS settings fill in
+/// whatever the user has not supplied. With `prefers_local_credentials`, they replace the user's.
 pub(crate) fn client(servers: &str) -> ClientConfig {
-    let identity = IDENTITY.lock().clone().unwrap_or_default();
-    let access = identity.local_clusters.and_then(|root| {
+    let sources = CREDENTIAL_SOURCES.lock().clone().unwrap_or_default();
+    let local_access = sources.local_clusters.and_then(|root| {
         access_to(&root, servers).unwrap_or_else(|error| {
             eprintln!("warning: {error:#}");
             None
         })
     });
 
-    let mut config = identity.user_supplied_config;
-    if let Some(access) = access {
-        if identity.prefers_local_credentials {
+    let mut config = sources.user_supplied_config;
+    if let Some(local_access) = local_access {
+        if sources.prefers_local_credentials {
             config.credentials = None;
             config.tls = None;
         }
-        if let Err(error) = access.complete(&mut config) {
+        if let Err(error) = local_access.complete(&mut config) {
             eprintln!("warning: {error:#}");
         }
     }
@@ -60,7 +63,7 @@ pub(crate) fn client(servers: &str) -> ClientConfig {
 
 /// The running local cluster to which one of these servers belongs.
 pub(crate) fn local_cluster_of(servers: &str) -> Option<LocalClusterState> {
-    let root = IDENTITY.lock().as_ref()?.local_clusters.clone()?;
+    let root = CREDENTIAL_SOURCES.lock().as_ref()?.local_clusters.clone()?;
     running_with(&root, servers).ok()?
 }
 

@@ -24,7 +24,8 @@ pub(crate) struct ConfirmArgs {
 }
 
 impl ConfirmArgs {
-    /// Asks for confirmation if `--accept-loss` was given.
+    /// Asks the user to confirm the possible loss of messages if `--accept-loss` was given.
+    /// Otherwise there is nothing to confirm.
     pub(crate) fn confirm_loss(&self, accept_loss: bool) -> Result<()> {
         if !accept_loss {
             return Ok(());
@@ -40,6 +41,8 @@ impl ConfirmArgs {
         }
 
         let input = std::io::stdin();
+
+        // A script cannot be asked. It may delete messages, but needs `--yes` to hide them.
         if !input.is_terminal() {
             ensure!(
                 loss == MessageLoss::Deleted,

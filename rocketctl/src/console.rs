@@ -44,11 +44,12 @@ pub(crate) struct ConsoleArgs {
     hosts: Vec<String>,
     /// Path prefix under which a proxy serves the console, such as /console. Needed only if the
     /// proxy does not send X-Forwarded-Prefix
-    #[arg(long, value_name = "PATH", value_parser = path)]
+    #[arg(long, value_name = "PATH", value_parser = parse_path_prefix)]
     path: Option<String>,
 }
 
-fn path(text: &str) -> Result<String> {
+/// Parses the value of `--path`, and removes trailing slashes.
+fn parse_path_prefix(text: &str) -> Result<String> {
     let path = text.trim_end_matches('/');
     if path.is_empty() || console::is_valid_base_path(path) {
         Ok(path.to_owned())
@@ -109,11 +110,13 @@ impl ConsoleServer {
             ..crate::client::client(name_servers)
         };
         if self.settings.requires_sign_in && self.settings.auth_proxy.is_none() {
-            // Requests use the credentials of whoever has signed in.
+            // Requests are signed with the credentials of the signed-in user, never with those of
+            // this process.
             config.credentials = None;
         }
 
-        // Reload the certificates when they change, because the console may outlive them.
+        // Reload the certificates when their files change, because the console may run for longer
+        // than a certificate is valid.
         let stop = CancellationToken::new();
         let _stop_on_return = stop.clone().drop_guard();
         if let Some(tls) = &config.tls {
@@ -141,6 +144,7 @@ impl ConsoleServer {
     }
 }
 
+/// Runs `rocketctl console`: serves the web console until a stop signal arrives.
 pub(crate) fn run(name_servers: &str, args: &ConsoleArgs) -> Result<()> {
     let settings = console::ConsoleSettings {
         allow_changes: args.allow_changes,
@@ -158,7 +162,7 @@ pub(crate) fn run(name_servers: &str, args: &ConsoleArgs) -> Result<()> {
     crate::client::block_on(async {
         // Install the signal handlers before printing the URL, because a script may send a signal
         // as soon as it sees that line.
-        let stopped = crate::signals::stop_signal()?;
+        let stop_requested = crate::signals::stop_signal()?;
         say!("{} shows {name_servers}", console.url());
         if !args.listen.ip().is_loopback() && !settings.requires_sign_in {
             eprintln!(
@@ -173,7 +177,7 @@ pub(crate) fn run(name_servers: &str, args: &ConsoleArgs) -> Result<()> {
 
         tokio::select! {
             served = console.serve(name_servers) => served,
-            _ = stopped => Ok(()),
+            _ = stop_requested => Ok(()),
         }
     })
 }

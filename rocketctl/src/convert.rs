@@ -29,7 +29,7 @@ pub(crate) fn run(args: &ConvertArgs) -> Result<()> {
     let mut objects = Vec::new();
     for file in &args.files {
         let text = manifest::read(file)?;
-        let file_objects = manifest::objects(&text);
+        let file_objects = manifest::parse_objects(&text);
         objects.extend(file_objects.with_context(|| file.display().to_string())?);
     }
     for converted in convert(&objects)? {
@@ -75,6 +75,7 @@ fn old_operator_objects<'a>(objects: &'a [Value], kind: &str) -> Vec<&'a Value> 
     objects.iter().filter(has_kind).collect()
 }
 
+/// Converts each old cluster among `objects`. Fails if there is none.
 fn convert(objects: &[Value]) -> Result<Vec<ConvertedCluster>> {
     let name_service = old_operator_objects(objects, "NameService")
         .first()
@@ -85,7 +86,8 @@ fn convert(objects: &[Value]) -> Result<Vec<ConvertedCluster>> {
         .collect();
     converted.extend(kubeblocks::convert(objects));
 
-    // Operators generate StatefulSets too, so StatefulSets are only the last resort.
+    // Operators generate StatefulSets too. Convert StatefulSets only if no operator's object was
+    // found, so that no cluster is converted twice.
     if converted.is_empty() {
         converted.extend(convert_stateful_sets(objects));
     }
@@ -133,7 +135,7 @@ fn name_of(object: &Value) -> &str {
     object["metadata"]["name"].as_str().unwrap_or_default()
 }
 
-fn number(value: &Value) -> i64 {
+fn integer_or_zero(value: &Value) -> i64 {
     value.as_i64().unwrap_or(0)
 }
 
@@ -163,7 +165,8 @@ struct LegacyCluster<'a> {
     broker_group_count: i64,
     slaves_per_broker_group: i64,
     election: MasterElectionBackend,
-    /// The old operator's `replicationMode`. If it is `None`, `brokerRole` in the files decides.
+    /// Whether replication is synchronous, if the old cluster's objects say so. If this is `None`,
+    /// `brokerRole` in the `broker.conf` files decides.
     is_sync_replication: Option<bool>,
     /// The contents of the `broker.conf` files.
     broker_confs: Vec<&'a str>,
@@ -171,15 +174,17 @@ struct LegacyCluster<'a> {
 }
 
 impl LegacyCluster<'_> {
-    /// Builds the part of the spec that is common to all sources: the mode and `spec.broker`.
-    fn spec(&mut self) -> Map<String, Value> {
+    /// Builds the fields of the new spec that do not depend on how the old cluster was deployed:
+    /// `spec.mode` and `spec.broker`. Adds a warning for each setting that changes.
+    fn build_spec(&mut self) -> Map<String, Value> {
         let (mut config, is_sync) = self.read_broker_confs();
         self.remove_security_keys(&mut config);
 
+        // Choose the mode and the number of brokers in each group, which includes the master.
         let mut failover = None;
-        let (mode, replicas) = match (self.election, self.slaves_per_broker_group) {
+        let (mode, replicas_per_group) = match (self.election, self.slaves_per_broker_group) {
             (MasterElectionBackend::Controller, slaves) => {
-                let (mode, settings) = self.failover(&mut config, is_sync);
+                let (mode, settings) = self.convert_controller_mode(&mut config, is_sync);
                 failover = Some(settings);
                 if slaves == 0 {
                     self.warnings
@@ -198,7 +203,7 @@ impl LegacyCluster<'_> {
             (MasterElectionBackend::None, slaves) => ("2m-2s-async", slaves + 1),
         };
 
-        let broker = json!({"groups": self.broker_group_count, "replicasPerGroup": replicas, "config": config});
+        let broker = json!({"groups": self.broker_group_count, "replicasPerGroup": replicas_per_group, "config": config});
         let mut spec = Map::new();
         spec.insert("mode".to_owned(), mode.into());
         spec.insert("broker".to_owned(), broker);
@@ -208,8 +213,8 @@ impl LegacyCluster<'_> {
         spec
     }
 
-    /// Merges the `broker.conf` files. Returns all keys except `brokerRole`, and whether replication
-    /// is synchronous.
+    /// Merges the `broker.conf` files. Returns all keys except `brokerRole`, and whether
+    /// replication is synchronous.
     fn read_broker_confs(&mut self) -> (Map<String, Value>, bool) {
         let mut config = Map::new();
         let mut is_sync = self.is_sync_replication;
@@ -232,8 +237,8 @@ impl LegacyCluster<'_> {
         (config, is_sync == Some(true))
     }
 
-    /// Removes the authentication and TLS keys, which `spec.security` replaces, and warns about those
-    /// that were in use.
+    /// Removes the authentication and TLS keys, which `spec.security` replaces, and warns about
+    /// those that were in use.
     fn remove_security_keys(&mut self, config: &mut Map<String, Value>) {
         let is_security = |key: &str| {
             AUTHENTICATION_KEYS
@@ -249,34 +254,37 @@ impl LegacyCluster<'_> {
             .collect();
         if !used_keys.is_empty() {
             let key_list = used_keys.join(", ");
-            self.warnings.push(format!("{key_list}: the new cluster is open to everyone until you set spec.security and create a RocketUser for each account"));
+            self.warnings.push(format!(
+                "{key_list}: the new cluster is open to everyone until you set spec.security and create a RocketUser for each account"
+            ));
         }
 
         config.retain(|key, _| !is_security(key));
     }
 
-    /// Rounds the size of a DLedger group up to an odd number and limits it to the range from 3 to 9,
-    /// with a warning if that changes it.
+    /// Returns the new size of a DLedger group: `old_size` rounded up to an odd number, and limited
+    /// to the range from 3 to 9. Adds a warning if the two sizes differ.
     fn dledger_group_size(&mut self, old_size: i64) -> i64 {
         let size = (old_size | 1).clamp(3, 9);
         if size != old_size {
             self.warnings.push(format!(
-            "each group gets {size} brokers instead of {old_size}, because groups elect their master by majority"
-        ));
+                "each group gets {size} brokers instead of {old_size}, because groups elect their master by majority"
+            ));
         }
         size
     }
 
     /// Removes the keys of controller mode from `config`. Returns the equivalent `spec.mode` and
     /// `spec.broker.failover`.
-    fn failover(
+    fn convert_controller_mode(
         &mut self,
         config: &mut Map<String, Value>,
         is_sync_master: bool,
     ) -> (&'static str, Value) {
+        // In Apache's controller mode, these keys decide whether a master waits for its slaves.
         let value = |key: &str| config.get(key).and_then(Value::as_str);
         let exceeds_one = |key| value(key).and_then(|n| n.parse::<i64>().ok()) > Some(1);
-        let waits_for_slaves =
+        let waited_for_slaves =
             value("allAckInSyncStateSet") == Some("true") || exceeds_one("inSyncReplicas");
         let durability = if exceeds_one("minInSyncReplicas") {
             "Required"
@@ -285,25 +293,36 @@ impl LegacyCluster<'_> {
         };
 
         config.retain(|key, _| !CONTROLLER_KEYS.contains(&key.as_str()));
-        if !waits_for_slaves && !is_sync_master {
+
+        // The new cluster replicates synchronously if the old masters waited for their slaves, or
+        // if `SYNC_MASTER` shows that the user wanted them to.
+        if !waited_for_slaves && !is_sync_master {
             return ("2m-2s-async", json!({}));
         }
-        if !waits_for_slaves {
-            self.warnings.push("the master now waits for a slave before it acknowledges a message; in Apache's controller mode, SYNC_MASTER alone does not have this effect".to_owned());
+        if !waited_for_slaves {
+            self.warnings
+                .push("the master now waits for a slave before it acknowledges a message; in Apache's controller mode, SYNC_MASTER alone does not have this effect".to_owned());
         }
         ("2m-2s-sync", json!({"dataDurability": durability}))
     }
 
     /// Wraps `spec` in a RocketCluster, after adjusting the number of name servers and the name.
-    fn converted(self, mut spec: Map<String, Value>) -> ConvertedCluster {
+    fn into_converted(self, mut spec: Map<String, Value>) -> ConvertedCluster {
         let mut warnings = self.warnings;
+
+        // With failover, the name servers elect the masters by majority, so there must be 3 or 5 of
+        // them. `old_replicas` is 0 if the old number is unknown.
         if self.election == MasterElectionBackend::Controller {
-            let old_replicas = spec.get("nameServer").map_or(0, |n| number(&n["replicas"]));
+            let old_replicas = spec
+                .get("nameServer")
+                .map_or(0, |n| integer_or_zero(&n["replicas"]));
             let replicas = if old_replicas >= 5 { 5 } else { 3 };
             if old_replicas != 0 && old_replicas != replicas {
-                warnings.push(format!("there are {replicas} name servers instead of {old_replicas}, because they elect the masters by majority"));
+                warnings.push(format!(
+                    "there are {replicas} name servers instead of {old_replicas}, because they elect the masters by majority"
+                ));
             }
-            add(&mut spec, "nameServer", "replicas", Some(replicas.into()));
+            set_field(&mut spec, "nameServer", "replicas", Some(replicas.into()));
         }
 
         // Make the name valid for a RocketCluster.
@@ -338,6 +357,7 @@ const POD_FIELDS: [(&str, &str); 7] = [
     ("podAnnotations", "annotations"),
 ];
 
+/// Copies those of the [`POD_FIELDS`] that are set and not empty in `old`, under their new names.
 fn pod_settings(old: &Value) -> Map<String, Value> {
     POD_FIELDS
         .into_iter()
@@ -369,9 +389,9 @@ fn storage(claim: &Value) -> Option<Value> {
     })
 }
 
-/// Sets a field of `spec.broker` or `spec.nameServer`, unless the value is missing, null or an
-/// empty object.
-fn add(spec: &mut Map<String, Value>, part: &str, field: &str, value: Option<Value>) {
+/// Sets `field` in `part` of the spec, where `part` is `broker` or `nameServer`. Does nothing if
+/// the value is missing, null or an empty object.
+fn set_field(spec: &mut Map<String, Value>, part: &str, field: &str, value: Option<Value>) {
     let is_empty = |value: &Value| value.as_object().is_some_and(Map::is_empty);
     if let Some(value) = value.filter(|value| !value.is_null() && !is_empty(value)) {
         let part = spec.entry(part).or_insert_with(|| json!({}));
@@ -379,90 +399,112 @@ fn add(spec: &mut Map<String, Value>, part: &str, field: &str, value: Option<Val
     }
 }
 
-/// Adds the settings that the old operator's `Broker` and `NameService` have in common.
+/// Converts the settings that the old operator's `Broker` and `NameService` have in common:
+/// resources, pod settings and storage. `object` is one of the two, and `part` is its counterpart
+/// in `spec`. Settings that cannot be converted become warnings.
 fn add_common(
     spec: &mut Map<String, Value>,
     part: &str,
     object: &Value,
     warnings: &mut Vec<String>,
 ) {
-    let old = &object["spec"];
+    let old_spec = &object["spec"];
     let kind = object["kind"].as_str().unwrap_or_default();
     let title = format!("{kind} {}", name_of(object));
 
-    add(spec, part, "resources", Some(old["resources"].clone()));
-    add(spec, part, "pod", Some(pod_settings(old).into()));
+    set_field(spec, part, "resources", Some(old_spec["resources"].clone()));
+    set_field(spec, part, "pod", Some(pod_settings(old_spec).into()));
 
-    match old["storageMode"].as_str() {
+    match old_spec["storageMode"].as_str() {
         Some("StorageClass") => {
-            add(spec, part, "storage", storage(&old["volumeClaimTemplates"][0]));
+            set_field(
+                spec,
+                part,
+                "storage",
+                storage(&old_spec["volumeClaimTemplates"][0]),
+            );
         }
         Some("HostPath") => {
-            let path = old["hostPath"].as_str().unwrap_or_default();
-            warnings.push(format!("{title}: the data in {path} on the nodes is not used; the pods get volume claims of the default size, so set storage.size"));
+            let path = old_spec["hostPath"].as_str().unwrap_or_default();
+            warnings.push(format!(
+                "{title}: the data in {path} on the nodes is not used; the pods get volume claims of the default size, so set storage.size"
+            ));
         }
-        _ => warnings.push(format!("{title}: its data used to be deleted with each pod; it is now kept in volume claims of the default size, so set storage.size")),
+        _ => warnings.push(format!(
+            "{title}: its data used to be deleted with each pod; it is now kept in volume claims of the default size, so set storage.size"
+        )),
     }
 
-    if old["hostNetwork"] == true {
-        warnings.push(format!("{title}: hostNetwork: clients outside the Kubernetes cluster used the node addresses, but the new cluster has different addresses"));
+    if old_spec["hostNetwork"] == true {
+        warnings.push(format!(
+            "{title}: hostNetwork: clients outside the Kubernetes cluster used the node addresses, but the new cluster has different addresses"
+        ));
     }
 
-    let names: Vec<&str> = old["env"]
+    let variable_names: Vec<&str> = old_spec["env"]
         .as_array()
         .into_iter()
         .flatten()
         .filter_map(|variable| variable["name"].as_str())
         .collect();
-    if !names.is_empty() {
-        warnings.push(format!("{title}: the environment variables {} are left out; they configured the start script and the JVM, which the new images do not have", names.join(", ")));
+    if !variable_names.is_empty() {
+        warnings.push(format!(
+            "{title}: the environment variables {} are left out; they configured the start script and the JVM, which the new images do not have",
+            variable_names.join(", ")
+        ));
     }
 }
 
+/// Converts a `Broker` of apache/rocketmq-operator, together with its `NameService` if there is
+/// one. `objects` are searched for the ConfigMaps that the brokers mount.
 fn convert_broker(
     broker: &Value,
     name_service: Option<&Value>,
     objects: &[Value],
 ) -> ConvertedCluster {
     let name = name_of(broker);
-    let spec = &broker["spec"];
+    let old_spec = &broker["spec"];
     let mut old = LegacyCluster {
         name: name.to_owned(),
-        broker_group_count: number(&spec["size"]).max(1),
-        slaves_per_broker_group: number(&spec["replicaPerGroup"]),
-        election: match spec["clusterMode"].as_str() {
+        broker_group_count: integer_or_zero(&old_spec["size"]).max(1),
+        slaves_per_broker_group: integer_or_zero(&old_spec["replicaPerGroup"]),
+        election: match old_spec["clusterMode"].as_str() {
             Some("CONTROLLER") => MasterElectionBackend::Controller,
             _ => MasterElectionBackend::None,
         },
-        is_sync_replication: spec["replicationMode"].as_str().map(|mode| mode == "SYNC"),
+        is_sync_replication: old_spec["replicationMode"]
+            .as_str()
+            .map(|mode| mode == "SYNC"),
         ..LegacyCluster::default()
     };
-    old.broker_confs = config_files(&spec["volumes"], objects, &mut old.warnings);
+    old.broker_confs = config_files(&old_spec["volumes"], objects, &mut old.warnings);
 
-    let mut new_spec = old.spec();
+    let mut new_spec = old.build_spec();
     // The old operator named the brokers after the object. Keep these names, so that producers and
     // stored offsets still refer to the right brokers.
-    add(&mut new_spec, "broker", "namePrefix", Some(name.into()));
+    set_field(&mut new_spec, "broker", "namePrefix", Some(name.into()));
     add_common(&mut new_spec, "broker", broker, &mut old.warnings);
 
     if let Some(service) = name_service {
         let replicas = service["spec"]["size"].clone();
-        add(&mut new_spec, "nameServer", "replicas", Some(replicas));
+        set_field(&mut new_spec, "nameServer", "replicas", Some(replicas));
         add_common(&mut new_spec, "nameServer", service, &mut old.warnings);
     }
 
-    if spec["nameServers"]
+    if old_spec["nameServers"]
         .as_str()
         .is_some_and(|list| !list.is_empty())
     {
-        old.warnings.push(format!("Broker {name}: spec.nameServers: the new cluster has its own name servers; give clients the address in status.nameServers.address"));
+        old.warnings.push(format!(
+            "Broker {name}: spec.nameServers: the new cluster has its own name servers; give clients the address in status.nameServers.address"
+        ));
     }
 
-    old.converted(new_spec)
+    old.into_converted(new_spec)
 }
 
-/// Returns the contents of the `*.conf` and `*.properties` files in the ConfigMaps of these
-/// volumes.
+/// Returns the contents of the `*.conf` and `*.properties` files in the ConfigMaps that a pod's
+/// `volumes` refer to. Adds a warning for each ConfigMap that is not among `objects`.
 fn config_files<'a>(
     volumes: &Value,
     objects: &'a [Value],
@@ -519,7 +561,8 @@ struct LegacyNames {
     cluster: Option<String>,
 }
 
-/// Derives the topology and configuration of `old` from the StatefulSets of its brokers.
+/// Fills in the topology and configuration of `old` from the StatefulSets of its brokers, and
+/// returns the names that the brokers use.
 fn read_broker_sets<'a>(
     old: &mut LegacyCluster<'a>,
     broker_sets: &[&Value],
@@ -544,7 +587,8 @@ fn read_broker_sets<'a>(
             }
         }
 
-        // The configured role only matters without elections.
+        // Without elections, `brokerRole` says whether these replicas are slaves. With elections,
+        // count all replicas as masters for now; the counts are corrected after the loop.
         if old.election == MasterElectionBackend::None
             && value("brokerRole").as_deref() == Some("SLAVE")
         {
@@ -552,6 +596,7 @@ fn read_broker_sets<'a>(
             continue;
         }
 
+        // The names come from the masters' files, and the settings from the first master's.
         masters += replicas;
         names.brokers.extend(value("brokerName"));
         if names.cluster.is_none() {
@@ -570,7 +615,8 @@ fn read_broker_sets<'a>(
         slaves = (members - masters).max(0);
     }
 
-    // Round the number of slaves per group up.
+    // Each master has one group. All new groups have the same size, so round the number of slaves
+    // per group up.
     let groups = masters.max(1);
     old.broker_group_count = groups;
     old.slaves_per_broker_group = (slaves + groups - 1) / groups;
@@ -581,38 +627,41 @@ fn read_broker_sets<'a>(
 /// `None` if no StatefulSet runs a broker.
 fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedCluster> {
     let broker_sets = stateful_sets_running(objects, "mqbroker");
-    let first = *broker_sets.first()?;
+    let first_set = *broker_sets.first()?;
     let mut old = LegacyCluster {
-        name: name_of(first).to_owned(),
+        name: name_of(first_set).to_owned(),
         ..LegacyCluster::default()
     };
     let names = read_broker_sets(&mut old, &broker_sets, objects);
-    let mut new = old.spec();
+    let mut new_spec = old.build_spec();
 
-    // A migration needs the old names, and they cannot be changed later.
+    // Keep the old cluster name and broker names: a migration needs them, and they cannot be
+    // changed later. The broker names can be kept only if each group has exactly one.
     let cluster_name = names
         .cluster
         .unwrap_or_else(|| DEFAULT_CLUSTER_NAME.to_owned());
-    new.insert("clusterName".to_owned(), cluster_name.into());
-    remove_name_keys(&mut new);
+    new_spec.insert("clusterName".to_owned(), cluster_name.into());
+    remove_name_keys(&mut new_spec);
     if i64::try_from(names.brokers.len()) == Ok(old.broker_group_count) {
-        add(&mut new, "broker", "names", Some(json!(names.brokers)));
+        set_field(&mut new_spec, "broker", "names", Some(json!(names.brokers)));
     } else {
-        let prefix = name_of(first);
-        add(&mut new, "broker", "namePrefix", Some(prefix.into()));
-        old.warnings.push(format!("the files do not have one brokerName for each group, so they become {prefix}-0 and so on; for a migration, list the old names in spec.broker.names"));
+        let prefix = name_of(first_set);
+        set_field(&mut new_spec, "broker", "namePrefix", Some(prefix.into()));
+        old.warnings.push(format!(
+            "the files do not have one brokerName for each group, so they become {prefix}-0 and so on; for a migration, list the old names in spec.broker.names"
+        ));
     }
 
-    add_from_stateful_set(&mut new, "broker", first);
+    add_from_stateful_set(&mut new_spec, "broker", first_set);
     if let Some(servers) = stateful_sets_running(objects, "mqnamesrv").first() {
         let replicas = servers["spec"]["replicas"].clone();
-        add(&mut new, "nameServer", "replicas", Some(replicas));
-        add_from_stateful_set(&mut new, "nameServer", servers);
+        set_field(&mut new_spec, "nameServer", "replicas", Some(replicas));
+        add_from_stateful_set(&mut new_spec, "nameServer", servers);
     }
 
     old.warnings
         .push("resources were sized for the JVM's memory use and can now be reduced".to_owned());
-    Some(old.converted(new))
+    Some(old.into_converted(new_spec))
 }
 
 /// Removes the keys from `spec.broker.config` that are now fields of the spec.
@@ -622,12 +671,13 @@ fn remove_name_keys(spec: &mut Map<String, Value>) {
     }
 }
 
+/// Copies the resources, pod settings and storage of a StatefulSet to `part` of the spec.
 fn add_from_stateful_set(spec: &mut Map<String, Value>, part: &str, set: &Value) {
     let pod = &set["spec"]["template"]["spec"];
     let resources = pod["containers"][0]["resources"].clone();
-    add(spec, part, "resources", Some(resources));
-    add(spec, part, "pod", Some(pod_settings(pod).into()));
-    add(
+    set_field(spec, part, "resources", Some(resources));
+    set_field(spec, part, "pod", Some(pod_settings(pod).into()));
+    set_field(
         spec,
         part,
         "storage",
@@ -663,7 +713,7 @@ mod tests {
     use super::*;
 
     pub(super) fn converted(text: &str) -> ConvertedCluster {
-        let objects = manifest::objects(text).unwrap();
+        let objects = manifest::parse_objects(text).unwrap();
         let mut all = convert(&objects).unwrap();
         assert_eq!(all.len(), 1);
         let converted = all.remove(0);

@@ -75,17 +75,18 @@ impl GlobalArgs {
         argument.or_else(|| self.local.clone())
     }
 
-    /// Whether `NAMESRV_ADDR` names a cluster that does not run on this computer.
-    pub(crate) fn has_remote_variable(&self) -> bool {
+    /// Whether the name server addresses, from `-n` or `NAMESRV_ADDR`, belong to a cluster that
+    /// does not run on this computer.
+    pub(crate) fn has_remote_name_servers(&self) -> bool {
         let is_remote = |servers: &String| crate::client::local_cluster_of(servers).is_none();
         self.namesrv.as_ref().is_some_and(is_remote)
     }
 
     /// The credentials with which this process connects to servers. Local clusters need no options,
     /// because their credentials are found in the data directory.
-    pub(crate) fn identity(&self) -> anyhow::Result<CliCredentialSources> {
+    pub(crate) fn credential_sources(&self) -> anyhow::Result<CliCredentialSources> {
         Ok(CliCredentialSources {
-            user_supplied_config: self.client()?,
+            user_supplied_config: self.client_config()?,
             // Without a home directory there are no local clusters.
             local_clusters: self.data_root().ok(),
             prefers_local_credentials: false,
@@ -93,7 +94,7 @@ impl GlobalArgs {
     }
 
     /// The TLS settings and credentials that the options select.
-    fn client(&self) -> anyhow::Result<ClientConfig> {
+    fn client_config(&self) -> anyhow::Result<ClientConfig> {
         Ok(ClientConfig {
             tls: self.tls_context()?,
             credentials: crate::credentials::read(self.credentials.as_deref())?,
@@ -101,18 +102,20 @@ impl GlobalArgs {
         })
     }
 
-    /// The TLS properties from the environment, followed by those that the options imply.
+    /// The TLS properties from the environment, followed by the properties that the `--tls*`
+    /// options imply.
     fn tls_options(&self) -> anyhow::Result<Vec<(String, String)>> {
-        // Upstream's `mqadmin` gets its TLS settings from JAVA_OPT and JAVA_OPT_EXT. The JVM's own
-        // variables in a user's shell are meant for other programs.
-        let (properties, _) = JvmSystemProperties::from_environment(|name| {
+        // Upstream's `mqadmin` gets its TLS settings from JAVA_OPT and JAVA_OPT_EXT, so read only
+        // these. Ignore the JVM's own variables, such as JAVA_TOOL_OPTIONS, because in a user's
+        // shell they are meant for other programs.
+        let (system_properties, _) = JvmSystemProperties::from_environment(|name| {
             if name.starts_with("JAVA_OPT") {
                 std::env::var(name).ok()
             } else {
                 None
             }
         })?;
-        let mut options = properties.tls();
+        let mut options = system_properties.tls();
 
         let mut set = |key: &str, value: &str| options.push((key.to_owned(), value.to_owned()));
         if self.tls || self.tls_dir.is_some() {
@@ -139,7 +142,8 @@ impl GlobalArgs {
         let options = self.tls_options()?;
         let (settings, warnings) = tls::TlsSettings::read(self.tls_config.as_deref(), &options)?;
 
-        // The file may belong to a server and enforce TLS for it, which does not affect this client.
+        // Only the client's setting matters. The file may be shared with a server and enforce TLS
+        // for that server, which does not turn on TLS for this client.
         if !settings.connects_with_tls {
             return Ok(None);
         }
@@ -155,6 +159,8 @@ impl GlobalArgs {
         LocalClustersRootDir::new(self.data_dir.clone())
     }
 
+    /// The name server addresses: from `-n` or `NAMESRV_ADDR`, else the name server in this
+    /// container, else the name servers of the running local cluster.
     pub(crate) fn name_servers(&self) -> anyhow::Result<String> {
         match self.namesrv.clone().or_else(container::health::name_server) {
             Some(addresses) => Ok(addresses),

@@ -2,7 +2,7 @@
 
 use clap::Command;
 
-/// Headings, and the commands below each.
+/// The headings of the top-level help, each with the space-separated names of its commands.
 const GROUPS: [(&str, &str); 5] = [
     ("Local clusters", "up down status logs standalone"),
     ("Messages", "send consume message dead-letter"),
@@ -20,7 +20,7 @@ const GROUPS: [(&str, &str); 5] = [
     ),
 ];
 
-/// Example command lines. The help of each command shows those that begin with that command.
+/// Example command lines. The help of a command shows the examples that begin with that command.
 pub(crate) const EXAMPLES: &[&str] = &[
     "up -f examples/single-master.yaml",
     "up -d -f cluster.yaml -f topics.yaml --console",
@@ -99,7 +99,8 @@ pub(crate) fn decorate(root: Command) -> Command {
 }
 
 /// Adds the matching examples to the help of `command` and of its subcommands. `path` consists of
-/// the words that select `command`, each followed by a space.
+/// the words that select `command`, each followed by a space, as in `"topic create "`. It is empty
+/// for the root command.
 fn with_examples(mut command: Command, path: &str) -> Command {
     let examples = if path.is_empty() {
         FIRST_STEPS

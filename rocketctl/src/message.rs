@@ -36,16 +36,17 @@ use crate::confirm::{ConfirmArgs, MessageLoss};
 use crate::output::{OutputFormat, sanitize, time};
 use crate::time_args::{duration, now_ms};
 
-const SUSPEND: Duration = Duration::from_secs(15);
+/// How long the broker may hold a pull request while the queue has no new message.
+const LONG_POLL_TIME: Duration = Duration::from_secs(15);
 const PULL_TIMEOUT: Duration = Duration::from_secs(30);
 const PULL_BATCH: i32 = 32;
 /// The pause after a failed pull.
-const RETRY: Duration = Duration::from_millis(500);
-const REBALANCE: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const REBALANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of messages that wait to be printed.
-const BUFFER: usize = 256;
+const EVENT_CAPACITY: usize = 256;
 /// The maximum size of a decompressed body that is shown.
-const MAX_INFLATED: u64 = 16 * 1024 * 1024;
+const MAX_INFLATED_BYTES: u64 = 16 * 1024 * 1024;
 
 #[derive(Args, Debug)]
 pub(crate) struct SendArgs {
@@ -124,7 +125,8 @@ pub(crate) struct ConsumeArgs {
 /// How often the topic's route is refreshed, as in other clients.
 const ROUTE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The message property for a value of `--delay`.
+/// Parses a value of `--delay` into the name and the value of the message property that requests
+/// the delay.
 fn delay_property(text: &str) -> Result<(&'static str, String)> {
     match text.parse::<u64>() {
         Ok(level @ 1..=18) => Ok((property::DELAY, level.to_string())),
@@ -143,7 +145,8 @@ pub(crate) async fn writable_queues(
 ) -> Result<Vec<(MessageQueue, String)>> {
     let route = match admin.topic_route(topic).await? {
         Some(route) => route,
-        // The first message creates the topic, if the brokers allow that.
+        // The topic does not exist yet, so use the route of the template topic. A broker on that
+        // route creates the topic when it receives the first message.
         None => admin.topic_route(AUTO_CREATE_TOPIC_KEY_TOPIC).await?.with_context(|| {
             format!("no broker has the topic {topic}, and brokers do not create topics automatically; create it with `rocketctl topic create {topic}`")
         })?,
@@ -157,9 +160,11 @@ pub(crate) async fn writable_queues(
     Ok(queues)
 }
 
-/// Selects the queue for a message group. If the topic has a placement for its message groups, this
-/// is the queue that brokers choose for gRPC clients. Otherwise it is the queue that upstream's
-/// `SelectMessageQueueByHash` chooses. `queues` must not be empty.
+/// Selects the queue for the message group `key` from `queues`, which must not be empty.
+///
+/// If the topic has a placement for its message groups, the result is the queue that brokers choose
+/// for gRPC clients. If it has none, or its settings cannot be queried, the result is the queue
+/// that upstream's `SelectMessageQueueByHash` chooses.
 async fn message_group_queue(
     admin: &AdminClient,
     queues: &[(MessageQueue, String)],
@@ -172,6 +177,7 @@ async fn message_group_queue(
                 .context("the topic has no writable queue")?;
             return Ok(MessageQueue::new(&queues[0].0.topic, broker, id));
         }
+        // The topic has no placement.
         Ok(None) => {}
         Err(error) => match error.code() {
             // RocketMQ 4 does not support this request.
@@ -186,10 +192,13 @@ async fn message_group_queue(
         },
     }
 
+    // Without a known placement, select the queue by the hash of the key.
     let index = java_string_hash(key).unsigned_abs() as usize % queues.len();
     Ok(queues[index].0.clone())
 }
 
+/// Runs the `send` command. Fails at the first message that cannot be sent. It also fails, after
+/// sending all messages, if a broker stored some of them with a status other than `SEND_OK`.
 pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
     let admin = admin(name_servers);
     let queues = writable_queues(&admin, &args.topic).await?;
@@ -202,6 +211,7 @@ pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
         extra_properties.insert(name.to_owned(), value.to_owned());
     }
 
+    // All messages of a message group or of a lite topic must go to one queue to stay in order.
     let mut pinned_queue = None;
     if let Some(key) = &args.message_group {
         pinned_queue = Some(message_group_queue(&admin, &queues, key).await?);
@@ -227,6 +237,7 @@ pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
         route_fetched_at: Instant::now(),
     };
 
+    // Print the count for `--quiet` even if sending failed partway, and only then return the error.
     let result = producer.send_all().await;
     let unacknowledged: u64 = producer.unacknowledged_by_status.values().sum();
     if args.quiet {
@@ -261,13 +272,14 @@ struct CliProducer<'a> {
 }
 
 impl CliProducer<'_> {
+    /// Sends the body given with `--body` or `--file`, or else each line of standard input.
     async fn send_all(&mut self) -> Result<()> {
         match (&self.args.body, &self.args.file) {
-            (Some(body), _) => self.repeat(body.as_bytes()).await?,
+            (Some(body), _) => self.send_copies(body.as_bytes()).await?,
             (None, Some(file)) => {
                 let body = std::fs::read(file)
                     .with_context(|| format!("cannot read {}", file.display()))?;
-                self.repeat(&body).await?;
+                self.send_copies(&body).await?;
             }
             (None, None) => {
                 if std::io::stdin().is_terminal() {
@@ -277,7 +289,7 @@ impl CliProducer<'_> {
                     let line = line?;
                     // Brokers refuse messages without a body.
                     if !line.is_empty() {
-                        self.repeat(line.as_bytes()).await?;
+                        self.send_copies(line.as_bytes()).await?;
                     }
                 }
             }
@@ -285,7 +297,8 @@ impl CliProducer<'_> {
         Ok(())
     }
 
-    async fn repeat(&mut self, body: &[u8]) -> Result<()> {
+    /// Sends `body` as many times as `--count` says.
+    async fn send_copies(&mut self, body: &[u8]) -> Result<()> {
         for _ in 0..self.args.count {
             self.send_one(body).await?;
         }
@@ -318,24 +331,30 @@ impl CliProducer<'_> {
         properties
     }
 
-    /// Sends one message and prints the result.
+    /// Sends one message and counts it. Prints the result, unless `--quiet` is given.
     async fn send_one(&mut self, body: &[u8]) -> Result<()> {
         let args = self.args;
-        let unique = unique_id(self.sent_count);
-        let properties = self.message_properties(&unique);
+        let message_id = unique_id(self.sent_count);
+        let properties = self.message_properties(&message_id);
 
         // Use the queues round-robin, starting at a different one in each run of the command.
-        let start = self
+        let start_index = self
             .first_queue_index
             .wrapping_add(usize::try_from(self.sent_count).unwrap_or(0));
 
-        // Brokers come and go, and masters change. Refresh the route periodically, and retry once with
-        // a fresh route if the message could not be sent with an older one.
-        let is_route_fresh = self.route_fetched_at.elapsed() >= ROUTE_REFRESH_INTERVAL
-            && self.refresh_route().await.is_ok();
-        let (queue, sent) = match self.send_with_failover(start, &properties, body).await {
-            Err(_) if !is_route_fresh && self.refresh_route().await.is_ok() => {
-                self.send_with_failover(start, &properties, body).await?
+        // Brokers come and go, and masters change, so refresh the route periodically.
+        let is_refresh_due = self.route_fetched_at.elapsed() >= ROUTE_REFRESH_INTERVAL;
+        let has_just_refreshed = is_refresh_due && self.refresh_route().await.is_ok();
+
+        // A failure may be due to an outdated route. Unless the route was just refreshed, refresh
+        // it and try once more.
+        let (queue, sent) = match self
+            .send_with_failover(start_index, &properties, body)
+            .await
+        {
+            Err(_) if !has_just_refreshed && self.refresh_route().await.is_ok() => {
+                self.send_with_failover(start_index, &properties, body)
+                    .await?
             }
             outcome => outcome?,
         };
@@ -354,12 +373,12 @@ impl CliProducer<'_> {
 
         let SendResult { status, header } = sent;
         let value = json!({
-            "status": status, "msgId": unique, "offsetMsgId": header.msg_id,
+            "status": status, "msgId": message_id, "offsetMsgId": header.msg_id,
             "brokerName": queue.broker_name, "queueId": header.queue_id, "queueOffset": header.queue_offset,
         });
         let print_line = || {
             say!(
-                "{status}  {unique}  {}  queue {} offset {}",
+                "{status}  {message_id}  {}  queue {} offset {}",
                 queue.broker_name,
                 header.queue_id,
                 header.queue_offset
@@ -368,8 +387,11 @@ impl CliProducer<'_> {
         args.output.show(&value, print_line)
     }
 
-    /// Tries the queues from index `start` until a master accepts the message. A pinned queue is
-    /// the only one that is tried.
+    /// Tries a few queues, beginning at index `start`, until a master accepts the message. If a
+    /// queue is pinned, only that queue is tried.
+    ///
+    /// Returns the queue that received the message and the broker's response, or else the error of
+    /// the last attempt.
     async fn send_with_failover(
         &self,
         start: usize,
@@ -394,10 +416,12 @@ impl CliProducer<'_> {
                 };
                 (index.with_context(unwritable)?, 1)
             }
+            // `failover_queues` limits the number of attempts itself.
             None => (start, usize::MAX),
         };
 
-        for (queue, address) in attempts(&self.queues_with_master_address, start).take(max_attempts)
+        for (queue, address) in
+            failover_queues(&self.queues_with_master_address, start).take(max_attempts)
         {
             match send_to(admin, group, queue, address, properties, body).await {
                 Ok(sent) => return Ok((queue.clone(), sent)),
@@ -414,18 +438,23 @@ impl CliProducer<'_> {
     }
 }
 
-/// The queues to try for a message, beginning at index `start`: one queue of each master first,
-/// then further queues if there are fewer masters than attempts.
-fn attempts(
+/// The queues to try for a message, one for each attempt.
+///
+/// Beginning at index `start`, the first queue of each master is chosen, so that a retry goes to
+/// another master. The other queues follow only if there are fewer masters than attempts.
+fn failover_queues(
     queues: &[(MessageQueue, String)],
     start: usize,
 ) -> impl Iterator<Item = &(MessageQueue, String)> {
     const MAX_ATTEMPTS: usize = 3;
     let in_turn = (0..queues.len()).map(|n| &queues[(start + n) % queues.len()]);
     let mut seen_masters = BTreeSet::new();
-    let (first, others): (Vec<_>, Vec<_>) =
+    let (first_of_each_master, others): (Vec<_>, Vec<_>) =
         in_turn.partition(|(_, address)| seen_masters.insert(address));
-    first.into_iter().chain(others).take(MAX_ATTEMPTS)
+    first_of_each_master
+        .into_iter()
+        .chain(others)
+        .take(MAX_ATTEMPTS)
 }
 
 /// The queues that upstream's `AllocateMessageQueueAveragely` assigns to the member `client_id`.
@@ -438,6 +467,8 @@ pub(crate) fn allocate<'a>(
     let Some(index) = members.iter().position(|m| m == client_id) else {
         return &[];
     };
+
+    // Each member gets `share` consecutive queues, and the first `remainder` members get one more.
     let share = queues.len() / members.len();
     let remainder = queues.len() % members.len();
     let start = index * share + index.min(remainder);
@@ -447,7 +478,7 @@ pub(crate) fn allocate<'a>(
 /// Formats a message body for display: decompressed if necessary, and truncated to `max_chars`
 /// characters.
 pub(crate) fn shown_body(message: &MessageExt, max_chars: usize) -> String {
-    let bytes = match message.content(MAX_INFLATED) {
+    let bytes = match message.content(MAX_INFLATED_BYTES) {
         Ok(bytes) => bytes,
         Err(DecompressError::Damaged) => {
             return format!("<{} bytes that cannot be inflated>", message.body.len());
@@ -472,7 +503,9 @@ struct CliConsumer {
     /// Whether the user gave a group. Only such a group has stored offsets and other members.
     has_explicit_group: bool,
     client_id: String,
+    /// The subscription that is sent to brokers: `*`, or tags written as `a || b`.
     expression: String,
+    /// The tags in `expression`. An empty set selects all messages.
     tags: BTreeSet<String>,
     starts_from_first_offset: bool,
 }
@@ -485,8 +518,12 @@ enum CliConsumerEvent {
     Failed(MessageQueue, anyhow::Error),
 }
 
+/// Runs the `consume` command: prints the messages of a topic until the end that `args` selects, or
+/// until SIGTERM or SIGINT.
 pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()> {
     let admin = admin(name_servers);
+
+    // An empty set of tags selects all messages.
     let tags: BTreeSet<String> = args
         .tags
         .split("||")
@@ -494,6 +531,8 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
         .filter(|t| !t.is_empty() && t != "*")
         .collect();
 
+    // The group's offsets also move past the messages that the filter hides, so its other members
+    // will never receive them.
     if let Some(group) = &args.group
         && !tags.is_empty()
     {
@@ -501,9 +540,10 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
         args.confirm.confirm(MessageLoss::Hidden, &effect)?;
     }
 
-    let stopped = crate::signals::stop_signal()?;
-    // A group that has offsets in some queues has consumed this topic before. It must read its
-    // other queues from the beginning, or it would skip their messages.
+    let stop_request = crate::signals::stop_signal()?;
+    // `from_first` applies only to queues in which the group has no offset. If the group has
+    // offsets in other queues, it has consumed this topic before, and starting at the end would
+    // make it skip messages. In that case, start at the beginning even without `--from-first`.
     let from_first = match &args.group {
         Some(group) if !args.from_first => has_offsets(&admin, group, &args.topic).await?,
         _ => args.from_first,
@@ -524,10 +564,12 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
         starts_from_first_offset: from_first,
     });
 
+    let stops_at_end = args.from_first && !args.follow && args.count.is_none();
+    let is_expected_to_end = stops_at_end || args.count.is_some();
+
     // A missing topic is an error only if the command is expected to end. Otherwise the consumer
     // waits for the topic to be created.
-    let stops_at_end = args.from_first && !args.follow && args.count.is_none();
-    if stops_at_end || args.count.is_some() {
+    if is_expected_to_end {
         let route = consumer.admin.require_route(&args.topic).await?;
         ensure!(
             !read_queues(&route, &args.topic).is_empty(),
@@ -536,11 +578,12 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
         );
     }
 
-    let printing = print(&consumer, args, stops_at_end);
+    let printing = print_messages(&consumer, args, stops_at_end);
     let result = tokio::select! {
         result = printing => result,
-        _ = stopped => Ok(()),
+        _ = stop_request => Ok(()),
     };
+
     if consumer.has_explicit_group {
         consumer.leave().await;
     }
@@ -557,7 +600,8 @@ async fn has_offsets(admin: &AdminClient, group: &str, topic: &str) -> Result<bo
         match offset.await.context("cannot read the group's offsets") {
             Ok(None) => {}
             Err(error) if is_forbidden(&error) => return Err(forbidden(topic, error)),
-            offset => return offset.map(|_| true),
+            Ok(Some(_)) => return Ok(true),
+            Err(error) => return Err(error),
         }
     }
     Ok(false)
@@ -575,8 +619,8 @@ struct QueueReaders {
 }
 
 impl QueueReaders {
-    /// Stops the readers of queues that are no longer assigned or have moved to another address, and
-    /// starts the missing readers.
+    /// Stops the readers of queues that are no longer assigned or have moved to another address,
+    /// and starts the missing readers.
     fn reassign(
         &mut self,
         consumer: &Arc<CliConsumer>,
@@ -587,7 +631,8 @@ impl QueueReaders {
             let is_still_assigned = assigned.get(queue) == Some(address);
             if !is_still_assigned {
                 task.abort();
-                // In a consumer group this is no failure, because another member takes over.
+                // Without a group, nobody else reads the rest of this queue, so record it as
+                // failed. In a group, another member takes over.
                 if !consumer.has_explicit_group && !self.ended.contains(queue) {
                     self.failed.insert(queue.clone());
                 }
@@ -626,23 +671,34 @@ impl QueueReaders {
 
 /// Prints the messages of the assigned queues, and rebalances periodically. Returns after `--count`
 /// messages or, if `stops_at_end` is set, once all queues have been read to their end.
-async fn print(consumer: &Arc<CliConsumer>, args: &ConsumeArgs, stops_at_end: bool) -> Result<()> {
-    let (event_sender, mut event_receiver) = mpsc::channel(BUFFER);
+///
+/// Each assigned queue has a reader task, which sends its messages and failures to this loop. A
+/// denied permission ends the loop. Other failures of a reader are printed, and the reader retries.
+async fn print_messages(
+    consumer: &Arc<CliConsumer>,
+    args: &ConsumeArgs,
+    stops_at_end: bool,
+) -> Result<()> {
+    let (event_sender, mut event_receiver) = mpsc::channel(EVENT_CAPACITY);
     let mut readers = QueueReaders::default();
-    let mut rebalance = tokio::time::interval(REBALANCE);
+    let mut rebalance = tokio::time::interval(REBALANCE_INTERVAL);
     let mut printed_count = 0;
     let mut has_explained_wait = false;
 
     loop {
         tokio::select! {
-            _ = rebalance.tick() => match consumer.assigned().await {
+            _ = rebalance.tick() => match consumer.assigned_queues().await {
                 Ok(assigned) => readers.reassign(consumer, assigned, &event_sender),
                 Err(e) if is_forbidden(&e) => return Err(forbidden(&args.topic, e)),
                 Err(e) => {
+                    // The assignment is retried at the next tick. Only a command that reads just
+                    // the existing messages gives up, and only if it has not begun to read.
                     let has_no_readers = readers.tasks.is_empty();
-                    if has_no_readers && printed_count == 0 && stops_at_end {
+                    let has_not_begun = has_no_readers && printed_count == 0;
+                    if stops_at_end && has_not_begun {
                         return Err(e);
                     }
+
                     if has_no_readers && !has_explained_wait {
                         has_explained_wait = true;
                         explain_wait(&consumer.admin, &e).await;
@@ -654,13 +710,17 @@ async fn print(consumer: &Arc<CliConsumer>, args: &ConsumeArgs, stops_at_end: bo
 
             event = event_receiver.recv() => match event {
                 Some(CliConsumerEvent::Message(queue, message)) => {
-                    show(&queue.broker_name, &message, args.output)?;
+                    print_message(&queue.broker_name, &message, args.output)?;
                     printed_count += 1;
+
+                    // Commit only if the queue is still assigned to this member. Otherwise the
+                    // offset could overwrite the progress of the queue's new owner.
                     if consumer.has_explicit_group
                         && let Some((address, _)) = readers.tasks.get(&queue)
                     {
                         consumer.commit_offset(address, &queue, message.queue_offset + 1).await?;
                     }
+
                     if args.count.is_some_and(|count| printed_count >= count) {
                         return Ok(());
                     }
@@ -677,6 +737,8 @@ async fn print(consumer: &Arc<CliConsumer>, args: &ConsumeArgs, stops_at_end: bo
             },
         }
 
+        // A queue that left the route before its end has no reader any more, but remains in
+        // `failed`. The output is then incomplete.
         if stops_at_end && readers.have_all_ended() {
             if let Some(queue) = readers.failed.first() {
                 bail!("the messages of {} could not be read", queue.broker_name);
@@ -686,6 +748,7 @@ async fn print(consumer: &Arc<CliConsumer>, args: &ConsumeArgs, stops_at_end: bo
     }
 }
 
+/// Tells the user why the consumer has no queue to read yet.
 async fn explain_wait(admin: &AdminClient, error: &anyhow::Error) {
     match admin.cluster_info().await {
         // Without any broker, every topic appears to be missing, so name the real cause.
@@ -706,7 +769,8 @@ fn forbidden(topic: &str, refusal: anyhow::Error) -> anyhow::Error {
     refusal.context(format!("you may not consume {topic}"))
 }
 
-fn show(broker: &str, message: &MessageExt, format: OutputFormat) -> Result<()> {
+/// Prints one consumed message, and flushes the output so that a reader of a pipe sees it at once.
+fn print_message(broker: &str, message: &MessageExt, format: OutputFormat) -> Result<()> {
     let value = json!({
         "topic": message.topic, "brokerName": broker, "queueId": message.queue_id, "queueOffset": message.queue_offset,
         "msgId": message.properties.get("UNIQ_KEY").unwrap_or(&message.msg_id), "offsetMsgId": message.msg_id,
@@ -742,8 +806,9 @@ fn show(broker: &str, message: &MessageExt, format: OutputFormat) -> Result<()> 
 
 impl CliConsumer {
     /// The queues to read, with the addresses of their brokers: all queues of the topic or, in a
-    /// consumer group, this member's share.
-    async fn assigned(&self) -> Result<BTreeMap<MessageQueue, String>> {
+    /// consumer group, this member's share. In a group, the call also sends the heartbeats that
+    /// keep this member registered.
+    async fn assigned_queues(&self) -> Result<BTreeMap<MessageQueue, String>> {
         let route = self.admin.require_route(&self.topic).await?;
         let mut queues = read_queues(&route, &self.topic);
         if !self.has_explicit_group {
@@ -768,13 +833,16 @@ impl CliConsumer {
             members.extend(list.consumer_id_list);
         }
 
+        // Every member divides the same sorted queues among the same sorted members, so the shares
+        // do not overlap.
         members.insert(self.client_id.clone());
         let all_queues: Vec<MessageQueue> = queues.keys().cloned().collect();
-        let assigned_queues = allocate(&all_queues, &members, &self.client_id);
-        queues.retain(|queue, _| assigned_queues.contains(queue));
+        let own_share = allocate(&all_queues, &members, &self.client_id);
+        queues.retain(|queue, _| own_share.contains(queue));
         Ok(queues)
     }
 
+    /// The heartbeat that registers this client as a push consumer of its group.
     fn heartbeat(&self) -> HeartbeatData {
         let subscription = SubscriptionData {
             topic: self.topic.clone(),
@@ -836,8 +904,8 @@ impl CliConsumer {
         Ok(())
     }
 
-    /// The offset at which reading begins: the group's stored offset if there is one, and otherwise the
-    /// beginning or end of the queue.
+    /// The offset at which reading begins: the group's stored offset if there is one, and otherwise
+    /// the beginning or end of the queue.
     async fn first_offset(&self, address: &str, queue: &MessageQueue) -> Result<i64> {
         if self.has_explicit_group
             && let Some(stored) = self
@@ -859,13 +927,15 @@ impl CliConsumer {
         };
 
         if self.has_explicit_group {
-            // Commit the offset now, so that the group resumes here even if this member reads nothing.
+            // Commit the offset now, so that the group resumes here even if this member reads
+            // nothing.
             self.commit_offset(address, queue, first).await?;
         }
         Ok(first)
     }
 
-    /// Long-polls a queue from `offset`. Returns the messages and the offset for the next pull.
+    /// Long-polls a queue from `offset`. Returns the messages, which may be none, and the offset
+    /// for the next pull.
     async fn pull(
         &self,
         address: &str,
@@ -879,7 +949,7 @@ impl CliConsumer {
             queue_offset: offset,
             max_msg_nums: PULL_BATCH,
             sys_flag: pull_sys_flag::SUBSCRIPTION | pull_sys_flag::SUSPEND,
-            suspend_timeout_millis: i64::try_from(SUSPEND.as_millis())?,
+            suspend_timeout_millis: i64::try_from(LONG_POLL_TIME.as_millis())?,
             subscription: Some(self.expression.clone()),
             expression_type: Some("TAG".to_owned()),
             ..PullMessageRequestHeader::default()
@@ -896,17 +966,19 @@ impl CliConsumer {
 
         match response.code {
             response_code::SUCCESS => {
-                let next: PullMessageResponseHeader = response.header()?;
+                let response_header: PullMessageResponseHeader = response.header()?;
                 let messages = records(&response.body)
                     .map(|r| Ok(MessageExt::from(&r?)))
                     .collect::<Result<Vec<_>>>()?;
-                Ok((messages, next.next_begin_offset))
+                Ok((messages, response_header.next_begin_offset))
             }
+            // These codes are not failures: the response has no messages, but says where to
+            // continue.
             response_code::PULL_NOT_FOUND
             | response_code::PULL_RETRY_IMMEDIATELY
             | response_code::PULL_OFFSET_MOVED => {
-                let next: PullMessageResponseHeader = response.header()?;
-                Ok((Vec::new(), next.next_begin_offset))
+                let response_header: PullMessageResponseHeader = response.header()?;
+                Ok((Vec::new(), response_header.next_begin_offset))
             }
             code => Err(AdminError::Refused {
                 address: address.to_owned(),
@@ -918,8 +990,8 @@ impl CliConsumer {
     }
 }
 
-/// Reads one queue until the task is cancelled or `events` is closed. Failures are reported as events
-/// and retried.
+/// Reads one queue until the task is cancelled or `events` is closed. Failures are reported as
+/// events and retried.
 async fn read(
     consumer: Arc<CliConsumer>,
     queue: MessageQueue,
@@ -936,14 +1008,17 @@ async fn read(
                 if events.send(event).await.is_err() {
                     return;
                 }
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
 }
 
-/// Pulls one batch from `offset`, or from the consumer's starting point if that is `None`, and sends
-/// its messages to `events`. Returns the next offset, or `None` if `events` is closed.
+/// Pulls one batch from `offset`, or from the consumer's starting point if that is `None`, and
+/// sends its messages to `events`. If the queue has no message at that offset yet, an `End` event
+/// is sent first.
+///
+/// Returns the next offset, or `None` if `events` is closed.
 async fn read_batch(
     consumer: &CliConsumer,
     queue: &MessageQueue,
@@ -971,13 +1046,15 @@ async fn read_batch(
 
     let (messages, next_offset) = consumer.pull(address, queue, start_offset).await?;
     for message in messages {
-        // The broker filters only by the hash of the tag, so the client must compare the tag itself.
+        // The broker filters only by the hash of the tag, so the client must compare the tag
+        // itself.
         let tag = message
             .properties
             .get(property::TAGS)
             .cloned()
             .unwrap_or_default();
-        if !consumer.tags.is_empty() && !consumer.tags.contains(&tag) {
+        let is_selected = consumer.tags.is_empty() || consumer.tags.contains(&tag);
+        if !is_selected {
             continue;
         }
 
@@ -1046,13 +1123,13 @@ mod tests {
             .flat_map(|broker| (0..4).map(|id| queue(broker, id)))
             .collect();
         let tried = |start| -> Vec<_> {
-            attempts(&queues, start)
+            failover_queues(&queues, start)
                 .map(|(q, a)| (a.as_str(), q.queue_id))
                 .collect()
         };
         assert_eq!(tried(1), [("a", 1), ("b", 0), ("a", 2)]);
         assert_eq!(tried(7), [("b", 3), ("a", 0), ("a", 1)]);
-        assert_eq!(attempts(&queues[..1], 5).count(), 1);
+        assert_eq!(failover_queues(&queues[..1], 5).count(), 1);
     }
 
     #[test]

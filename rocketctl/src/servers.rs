@@ -42,8 +42,9 @@ impl MulticallProgram {
         }
     }
 
-    /// Selects the program by the name of the executable or by the first argument. Also returns the
-    /// arguments, beginning with that name.
+    /// Selects the program by the name of the executable, or else by the first argument. Returns
+    /// the program and its arguments, which begin with the name that selected it. Returns `None` if
+    /// neither names such a program.
     pub(crate) fn pick(args: &[OsString]) -> Option<(Self, &[OsString])> {
         let named_program = args
             .first()
@@ -65,7 +66,7 @@ impl MulticallProgram {
             Self::NameServer => namesrv::cli::main(args.iter().cloned()),
             Self::Controller => namesrv::cli::controller_main(args.iter().cloned()),
             Self::Broker => broker::cli::main(args.iter().cloned()),
-            // The caller parses and runs these two programs itself.
+            // The caller parses and runs these two programs itself, and never passes them here.
             Self::Admin | Self::Plugin => ExitCode::FAILURE,
             Self::Shutdown => match shutdown(args) {
                 Ok(()) => ExitCode::SUCCESS,
@@ -78,8 +79,9 @@ impl MulticallProgram {
     }
 }
 
-/// Arranges for this process to get SIGTERM when its supervisor exits. Otherwise the next
-/// supervisor could not start the pod again.
+/// Arranges for this process to get SIGTERM when its supervisor exits. A pod that outlived its
+/// supervisor would keep the next supervisor from starting that pod. Does nothing if the process
+/// has no supervisor.
 pub(crate) fn exit_with_supervisor() -> Result<()> {
     let Ok(supervisor) = std::env::var(SUPERVISED) else {
         return Ok(());
@@ -89,7 +91,8 @@ pub(crate) fn exit_with_supervisor() -> Result<()> {
     rustix::process::set_parent_process_death_signal(Some(Signal::TERM))
         .context("cannot ask for the supervisor's death signal")?;
 
-    // The supervisor may have exited before the death signal was set.
+    // If the supervisor exited before the death signal was set, the signal never arrives. In that
+    // case this process already has another parent.
     let parent = Pid::as_raw(rustix::process::getppid());
     if cfg!(target_os = "linux") && parent.to_string() != supervisor {
         bail!("the supervisor (process {supervisor}) is gone");
@@ -97,8 +100,10 @@ pub(crate) fn exit_with_supervisor() -> Result<()> {
     Ok(())
 }
 
-/// `mqshutdown namesrv|broker`: sends SIGTERM to every such process of this user, as upstream's
-/// script does. Pods of a local cluster are left out, because their supervisor would restart them;
+/// `mqshutdown namesrv|broker|controller`: sends SIGTERM to every such process of this user, as
+/// upstream's script does. Fails if no process was signalled.
+///
+/// Pods of a local cluster are left out, because their supervisor would restart them;
 /// `rocketctl down` stops them.
 fn shutdown(args: &[OsString]) -> Result<()> {
     let server_name = match args.get(1).and_then(|a| a.to_str()) {
@@ -120,6 +125,7 @@ fn shutdown(args: &[OsString]) -> Result<()> {
     let processes =
         std::fs::read_dir("/proc").context("cannot list processes; this needs /proc")?;
     for entry in processes.flatten() {
+        // Only the entries of `/proc` with a numeric name are processes.
         let Some(pid) = entry
             .file_name()
             .to_str()
@@ -139,7 +145,7 @@ fn shutdown(args: &[OsString]) -> Result<()> {
             supervised_count += 1;
             continue;
         }
-        // This fails for the processes of other users, which are skipped.
+        // Signalling the process of another user fails, so such processes are skipped.
         if kill_process(pid, Signal::TERM).is_ok() {
             say!(
                 "Send shutdown request to {server_name}({}) OK",

@@ -6,10 +6,12 @@ use std::io;
 use anyhow::Result;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Shells report a process that a signal killed with this exit code plus the signal's number.
-const SIGNAL_EXIT_CODE: i32 = 128;
+/// Shells report a process that was killed by a signal with the exit code 128 plus the signal's
+/// number.
+const SIGNAL_EXIT_CODE_BASE: i32 = 128;
 
-/// Handles both signals from now on. The future returns the first one that arrives.
+/// Installs handlers for SIGTERM and SIGINT at once. The returned future resolves to the first of
+/// these signals that arrives.
 pub(crate) fn stop_signal() -> io::Result<impl Future<Output = SignalKind>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -33,7 +35,7 @@ pub(crate) fn exit_on_stop_signal() -> Result<()> {
         .build()?;
     let stop_request = runtime.block_on(async { stop_signal() })?;
     std::thread::spawn(move || {
-        std::process::exit(SIGNAL_EXIT_CODE + runtime.block_on(stop_request).as_raw_value())
+        std::process::exit(SIGNAL_EXIT_CODE_BASE + runtime.block_on(stop_request).as_raw_value())
     });
     Ok(())
 }

@@ -4,8 +4,11 @@
 //! With a port mapping, the process does not know at which address clients reach it. gRPC clients
 //! include that address in their requests. Remoting clients do not, but a test first waits for the
 //! container with an HTTP readiness request. So the broker's port serves that request, and
-//! [`AdvertisedAddresses`] remembers its `Host` header. The broker and the console use a
-//! second port of the name server, whose routes contain the broker's own address.
+//! [`AdvertisedAddresses`] remembers its `Host` header. The name server then puts the remembered
+//! address into the routes for that client.
+//!
+//! The broker and the console use a second port of the name server, whose routes contain the
+//! broker's own address.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -34,8 +37,9 @@ const LOG_FILE_BYTES: i64 = 64 * 1024 * 1024;
 /// The maximum number of client hosts whose broker address is remembered. A further host evicts the
 /// oldest entry.
 const MAX_CLIENT_HOSTS: usize = 256;
-/// The timeout of the first registration, and of each request that creates a topic or a group.
-/// These requests stay within this process, but wait for its disk.
+/// The timeout of the broker's first registration, and of each request that creates a topic or a
+/// group. It is generous because these requests wait for the disk, although they stay within this
+/// process.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
 const MESSAGE_TYPE: &str = "message.type";
 const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -118,7 +122,8 @@ fn parse_endpoint(text: &str) -> Result<String> {
 struct AdvertisedAddresses {
     /// The address given with `--advertise`.
     configured: Option<String>,
-    /// Readiness requests are not signed, so with access control they change no route.
+    /// Whether clients must authenticate. If so, the addresses in readiness requests are ignored,
+    /// because those requests are not signed.
     has_access_control: bool,
     /// The address that each host used in its latest readiness request, oldest first. Because the
     /// addresses are kept per host, a host can misdirect only its own clients.
@@ -129,7 +134,8 @@ struct AdvertisedAddresses {
 impl AdvertisedAddresses {
     /// The broker address to advertise to `client`, or `None` for the broker's own address.
     fn broker_address(&self, client: IpAddr) -> Option<String> {
-        // A command inside the container may be unable to reach the published port.
+        // The configured address applies only to other hosts, because a client inside the container
+        // may be unable to reach the published port.
         if self.configured.is_some() && !client.is_loopback() {
             return self.configured.clone();
         }
@@ -143,6 +149,8 @@ impl AdvertisedAddresses {
 }
 
 impl ReadinessProbe for AdvertisedAddresses {
+    /// Remembers `endpoint`, the address at which `client` reached the broker, and reports whether
+    /// the servers are ready.
     fn ready(&self, client: IpAddr, endpoint: Option<String>) -> Result<(), HealthProbeFailure> {
         if let Some(endpoint) = endpoint
             && !self.has_access_control
@@ -167,6 +175,7 @@ impl ReadinessProbe for AdvertisedAddresses {
 pub(crate) fn run(args: &StandaloneArgs) -> Result<()> {
     broker::cli::init_logging();
 
+    // These values are only defaults, which the configuration file and the environment override.
     let settings = broker::cli::embedded_settings(args.config.as_deref(), |config| {
         *config = BrokerConfig {
             broker_name: "broker-a".to_owned(),
@@ -177,20 +186,22 @@ pub(crate) fn run(args: &StandaloneArgs) -> Result<()> {
             shutdown_drain_ms: 0,
             ..config.clone()
         };
-        // The console lets anyone make changes, so listen only on loopback. In a container, the
-        // published ports control who can reach it instead.
+        // The console lets anyone make changes, so listen only on loopback by default. A container
+        // must listen on all addresses, and its published ports control who can reach it.
         if !container::is_in_image() {
             config.bind_address = Ipv4Addr::LOCALHOST.to_string();
         }
     })?;
 
+    // Clients are sent to `brokerIP1`, so the broker must be reachable at that address.
     let advertises_external_ip = settings
         .raw_config
         .broker_ip1
         .parse::<IpAddr>()
         .is_ok_and(|ip| !ip.is_loopback());
+    let listens_externally = !settings.bind_address.is_loopback();
     ensure!(
-        !settings.bind_address.is_loopback() || !advertises_external_ip,
+        listens_externally || !advertises_external_ip,
         "brokerIP1 is {}, but the server listens only on {}: set bindAddress",
         settings.raw_config.broker_ip1,
         settings.bind_address
@@ -200,6 +211,8 @@ pub(crate) fn run(args: &StandaloneArgs) -> Result<()> {
     broker::cli::runtime(&settings)?.block_on(serve(args, settings))
 }
 
+/// Starts the name server, the broker and the console, and runs them until a stop signal arrives or
+/// the startup fails.
 async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()> {
     let stop_request = crate::signals::stop_signal().context("cannot listen for signals")?;
     let has_access_control =
@@ -210,6 +223,7 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
         ..AdvertisedAddresses::default()
     });
 
+    // Bind the console's port now, but serve it only once the topics and groups exist.
     let console = ConsoleServer::open(
         SocketAddr::new(settings.bind_address, args.console_port),
         console::ConsoleSettings {
@@ -218,13 +232,15 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
             ..console::ConsoleSettings::default()
         },
     )?;
+
     let name_server = start_name_server(args, &settings, Arc::clone(&addresses)).await?;
     settings.raw_config.namesrv_addr = reachable_address(name_server.address()).to_string();
     settings.readiness = Some(Arc::clone(&addresses) as _);
     let broker = Broker::start(settings).await?;
 
-    // This future finishes the startup and then stays pending, so it completes only on failure.
-    let announce = async {
+    // This future finishes the startup and then stays pending, so it completes only on failure. It
+    // runs in the `select!` below, so that a stop signal can interrupt the startup.
+    let finish_startup = async {
         create_topics_and_groups(args, &broker).await?;
         let node = &broker.state.node;
         let console_port = console.address().port();
@@ -233,7 +249,7 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
 
         addresses.is_ready.store(true, Ordering::Release);
         broker::cli::serve_health_check(&broker, Some(config.namesrv_addr.clone()));
-        // Tests that were written for upstream's image wait for this line.
+        // Print upstream's boot line too, because tests written for upstream's image wait for it.
         tell!("{}", broker::cli::boot_line(&broker));
         tell!(
             "{READY_LINE}: name server on port {}, broker on {}, gRPC on {}, console on {console_port}",
@@ -245,7 +261,7 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
     };
 
     let result = tokio::select! {
-        failure = announce => failure,
+        failure = finish_startup => failure,
         _ = stop_request => Ok(()),
     };
 
@@ -255,6 +271,8 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
     result
 }
 
+/// Starts the name server with two ports. Clients use `--namesrv-port`, whose routes contain the
+/// broker address from `addresses`. The broker and the console use a port that the system chooses.
 async fn start_name_server(
     args: &StandaloneArgs,
     broker: &BrokerSettings,
@@ -273,7 +291,7 @@ async fn start_name_server(
     };
 
     let published_address = Arc::new(move |client: IpAddr| addresses.broker_address(client));
-    // The message of this error already contains its cause, so it is not chained.
+    // Format the error instead of chaining it, because its message already contains its cause.
     NameServer::start_published(config, args.namesrv_port, published_address)
         .await
         .map_err(|error| anyhow!("the name server cannot start: {error}"))
@@ -288,9 +306,11 @@ fn reachable_address(listening: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Creates the topics and groups of the options, and returns once the name server has their routes.
-/// Topics and groups from an earlier run keep all their read queues, and the settings that the
-/// options do not specify.
+/// Creates the topics and groups given with `--topic` and `--group`, and returns once the name
+/// server has the routes of the topics.
+///
+/// A topic or group that exists from an earlier run keeps the settings that the options do not
+/// specify, and a topic never loses read queues.
 async fn create_topics_and_groups(args: &StandaloneArgs, broker: &Broker) -> Result<()> {
     let node = &broker.state.node;
     tokio::time::timeout(SETUP_TIMEOUT, node.registrar.wait_registered())
@@ -298,12 +318,14 @@ async fn create_topics_and_groups(args: &StandaloneArgs, broker: &Broker) -> Res
         .context("the broker cannot register with the name server")?;
 
     let address = reachable_address(node.listen_address()).to_string();
-    let mut client = crate::client::client(&address);
-    client.credentials = client
+
+    // Sign the requests with the user's credentials, or else with the broker's own.
+    let mut client_config = crate::client::client(&address);
+    client_config.credentials = client_config
         .credentials
         .or(node.settings.inner_client_credentials.clone());
     let admin = AdminClient::new(
-        RemotingClient::new(client),
+        RemotingClient::new(client_config),
         node.config().namesrv_addr.clone(),
     )
     .with_timeout(SETUP_TIMEOUT);
@@ -323,7 +345,8 @@ async fn create_topics_and_groups(args: &StandaloneArgs, broker: &Broker) -> Res
             .await
             .with_context(|| format!("cannot create the topic {name}"))?;
 
-        // The broker waits at most a second for a slow name server, so the route may appear later.
+        // The broker responds after at most a second even if it has not registered the topic with
+        // the name server yet, so wait until the route appears.
         while admin.topic_route(name).await?.is_none() {
             tokio::time::sleep(ROUTE_POLL_INTERVAL).await;
         }
@@ -331,8 +354,8 @@ async fn create_topics_and_groups(args: &StandaloneArgs, broker: &Broker) -> Res
     Ok(())
 }
 
-/// The request body that adds the settings of a `--group` option to the broker's group, or creates
-/// the group.
+/// Builds the request body for a `--group` option: the broker's current settings of the group, or
+/// the defaults for a new group, with the `requested` settings added.
 fn group_update(broker: &Broker, requested: &SubscriptionGroupConfig) -> SubscriptionGroupConfig {
     let name = &requested.group_name;
     let mut group = match broker.state.metadata.groups.find(name) {

@@ -18,7 +18,7 @@ use self::compare::{CommitLogSummary, StoreLocationArgs};
 /// The default of `diskMaxUsedSpaceRatio`. If its disk is fuller than this, a broker begins to
 /// delete files.
 const DISK_WARNING_PERCENT: u64 = 75;
-/// Replaces `TERM:INDEX` for a member whose store can no longer be read.
+/// The text that stands in place of `TERM:INDEX` for a member whose store can no longer be read.
 const LOST: &str = "lost";
 
 #[derive(Subcommand, Debug)]
@@ -85,6 +85,7 @@ impl FromStr for DLedgerLogEnd {
             let (member, end) = text.split_once('=')?;
             let last_entry = match end.split_once(':') {
                 Some((term, index)) => Some((term.parse().ok()?, index.parse().ok()?)),
+                // `lost` is a valid value without a last entry. Any other text is a parse error.
                 None if end == LOST => None,
                 None => return None,
             };
@@ -132,6 +133,7 @@ fn store_root(properties: &Properties) -> PathBuf {
 }
 
 impl StoppedJavaDLedgerBroker {
+    /// Opens the store of the DLedger member whose configuration is in `file`.
     fn open(file: &Path) -> Result<Self> {
         let properties = read_properties(file)?;
         let value = |key| properties.get(key).filter(|value| !value.is_empty());
@@ -145,6 +147,9 @@ impl StoppedJavaDLedgerBroker {
         };
 
         let member = required("dLegerSelfId")?;
+
+        // `dLegerPeers` has the form `n0-host:port;n1-host:port`, with the member id before the
+        // dash.
         let peer_ids = required("dLegerPeers")?
             .split(';')
             .filter_map(|peer| Some(peer.split_once('-')?.0.trim().to_owned()))
@@ -214,6 +219,10 @@ pub(crate) fn run(command: &StoreCommand) -> Result<()> {
     }
 }
 
+/// Converts the store of a stopped DLedger member into the directory `--to`.
+///
+/// Fails if another member has a more recent log. Without `--accept-loss`, it also fails if
+/// messages might be lost.
 fn convert(args: &ConvertDledgerArgs) -> Result<()> {
     let StoppedJavaDLedgerBroker {
         store,
@@ -265,8 +274,12 @@ fn warn_if_disk_is_full(directory: &Path) {
     }
 }
 
-/// Fails if the log of `candidate` is behind that of another member. Returns a warning if too few
-/// members still have a log to be sure that `candidate` has every acknowledged message.
+/// Checks that `candidate` has the most recent log of its group. `peer_ids` are the ids of all
+/// members, and `others` the log ends given with `--other`.
+///
+/// Fails if a member's log end is missing or contradictory, or if it is more recent than that of
+/// `candidate`. Otherwise returns `None` if a majority of the members still have a log, and a
+/// description of the possible loss if they do not.
 fn check_most_recent(
     candidate: &DLedgerLogEnd,
     peer_ids: &BTreeSet<String>,
@@ -292,20 +305,23 @@ fn check_most_recent(
         );
     }
 
-    let best = others.iter().max_by_key(|other| other.last_term_and_index);
-    if let Some(best) = best
-        && best.last_term_and_index > candidate.last_term_and_index
+    // Logs are compared by term and then by index. A lost log (`None`) is older than any other.
+    let most_recent = others.iter().max_by_key(|other| other.last_term_and_index);
+    if let Some(most_recent) = most_recent
+        && most_recent.last_term_and_index > candidate.last_term_and_index
     {
         bail!(
-            "{candidate} is behind {best}: convert {} instead of this member",
-            best.member_id
+            "{candidate} is behind {most_recent}: convert {} instead of this member",
+            most_recent.member_id
         );
     }
 
-    // An empty log does not count: it may be on a new volume, which has lost what the member
-    // acknowledged.
+    // An acknowledged message was stored by a majority, so any majority of the logs includes it. An
+    // empty log, which ends at `(0, 0)`, is treated as lost: it may be on a new volume that lacks
+    // what the member acknowledged.
     let log_count = ends.values().filter(|end| **end > Some((0, 0))).count();
-    Ok((log_count <= peer_ids.len() / 2).then(|| {
+    let has_majority = log_count > peer_ids.len() / 2;
+    Ok((!has_majority).then(|| {
         format!(
             "only {log_count} of {} members have a log, so the others may have had more messages",
             peer_ids.len()

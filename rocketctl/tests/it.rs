@@ -502,8 +502,8 @@ fn consumers_of_a_group_share_their_offsets() {
     );
 }
 
-/// Runs one command of each family. `cargo test --workspace --test clients mqadmin-ours` compares the complete
-/// output with that of Apache's tool.
+/// Runs one command of each family. `cargo test --workspace --test clients mqadmin-ours` compares
+/// the complete output with that of Apache's tool.
 #[test]
 fn commands_of_mqadmin_work_on_a_local_cluster() {
     let f = LocalClusterFixture::new();

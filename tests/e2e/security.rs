@@ -101,7 +101,7 @@ async fn change_tls_secret(space: &TestNamespace) -> Result<()> {
     wait_until("all pods to use only the new Secret", async || {
         let pods = space.list::<Pod>("rocketcluster.io/cluster=demo").await?;
         let used: Vec<_> = pods.iter().map(|pod| tls_of(pod.spec.as_ref()?)).collect();
-        always_checked &= used.iter().flatten().all(|tls| tls.checks);
+        always_checked &= used.iter().flatten().all(|tls| tls.verifies_peers);
         ensure!(used.iter().all(|tls| *tls == demo.security.tls), "{used:?}");
         condition(&space.get("demo").await?, "Progressing", "False")
     })

@@ -56,7 +56,7 @@ async fn operator_observes_replication_and_updates_a_brokers_config() {
         registered_address: Some(address.clone()),
         address,
         broker_name: "broker-a".to_owned(),
-        copies: ReplicationQuery::Slaves,
+        replication_query: ReplicationQuery::Slaves,
         agent: None,
         advertised_host: String::new(),
     };
@@ -210,7 +210,7 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
         pod: name.to_owned(),
         address: address.to_owned(),
         broker_name: name.to_owned(),
-        copies: ReplicationQuery::Slaves,
+        replication_query: ReplicationQuery::Slaves,
         agent: None,
         advertised_host: String::new(),
         registered_address: None,

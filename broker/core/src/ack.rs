@@ -24,7 +24,7 @@ use crate::node::metrics::BrokerMetrics;
 /// When more than this many bytes are unflushed, even responses that need no flush are delayed.
 /// This backpressure slows producers to the speed of the disk before the store starts rejecting
 /// messages (at `store::StoreConfig::max_unflushed_bytes`, which is twice this value).
-const UNFLUSHED_WHEN_HELD: u64 = 128 << 20;
+const BACKPRESSURE_UNFLUSHED_BYTES: u64 = 128 << 20;
 
 /// The remark for a message that is stored locally but acknowledged by too few slaves.
 const NOT_REPLICATED: &str =
@@ -59,7 +59,7 @@ impl SendAckLevel {
     /// Returns the log position up to which this level is reached. `replicated` is the position up
     /// to which enough slaves have replicated the log.
     pub fn reached(self, marks: &CommitLogWatermarks, replicated: u64) -> u64 {
-        let backpressure_limit = marks.flushed.saturating_add(UNFLUSHED_WHEN_HELD);
+        let backpressure_limit = marks.flushed.saturating_add(BACKPRESSURE_UNFLUSHED_BYTES);
         let confirmed = marks.confirm.min(backpressure_limit);
         match self {
             Self::Confirmed => confirmed,
@@ -81,7 +81,7 @@ pub enum SendAckPayload {
     /// The result of a half message. Contains its transaction id.
     HalfMessage(Box<str>),
     /// The result of a timer message that waits for its delivery time. Contains its recall handle.
-    Waiting(Box<str>),
+    TimerMessage(Box<str>),
     /// No content. Used for ending a transaction and for acknowledging messages.
     Done,
     /// A complete, encoded response to a request other than a send.
@@ -106,7 +106,8 @@ impl PartialEq for DurabilityWaiter {
 impl Eq for DurabilityWaiter {}
 
 impl DurabilityWaiter {
-    /// Wakes the task with this response code.
+    /// Wakes the task with this response code and remark. A `SYSTEM_ERROR` without a remark means
+    /// that the outcome is unknown, and gets a remark that says so.
     pub fn complete(&self, code: i32, remark: Option<&str>) {
         let remark =
             remark.or((code == response_code::SYSTEM_ERROR).then_some(COMMIT_UNKNOWN_REMARK));
@@ -156,15 +157,16 @@ impl SendAck {
     /// Records in the metrics that this response was sent with `code` after `latency`.
     #[inline]
     pub fn record(&self, metrics: &BrokerMetrics, code: i32, latency: Duration) {
-        use SendAckPayload::{Batch, HalfMessage, Message, Waiting};
+        use SendAckPayload::{Batch, HalfMessage, Message, TimerMessage};
 
         metrics.put_latency.record(latency);
 
-        // A `Notifier` is left out, because the waiting task records its own failures.
+        // Count only failed sends. That excludes a `Notifier`, because the waiting task records its
+        // own failures.
         if code != response_code::SUCCESS
             && matches!(
                 self.payload,
-                Message | Batch(_) | HalfMessage(_) | Waiting(_)
+                Message | Batch(_) | HalfMessage(_) | TimerMessage(_)
             )
         {
             metrics.failed_sends.record(code);
@@ -261,6 +263,9 @@ impl SendResponseEncoder {
 
     /// Encodes `response` with `code` and `remark`, and appends it to `out`. `ids` is a scratch
     /// buffer for the message ids.
+    ///
+    /// For a [`SendAckPayload::Notifier`], nothing is appended: the waiting task receives `code`
+    /// and `remark` instead.
     pub fn write(
         &self,
         out: &mut BytesMut,
@@ -269,6 +274,7 @@ impl SendResponseEncoder {
         remark: Option<&str>,
         ids: &mut String,
     ) {
+        // A `SYSTEM_ERROR` without a remark means that the outcome of the send is unknown.
         let remark = match code {
             response_code::SYSTEM_ERROR => remark.or(Some(COMMIT_UNKNOWN_REMARK)),
             _ => remark,
@@ -292,6 +298,8 @@ impl SendResponseEncoder {
                 .encode(out, opaque, phy_offset, queue_id, queue_offset);
         }
 
+        // Handle the payloads that need no encoding. A frame is an encoded success, so on a failure
+        // it is replaced by an empty response below.
         match &response.payload {
             SendAckPayload::Frame(frame) if code == response_code::SUCCESS => {
                 return out.extend_from_slice(frame);
@@ -300,6 +308,8 @@ impl SendResponseEncoder {
             _ => {}
         }
 
+        // A send response has the comma-separated ids of its messages. All other payloads get a
+        // response with only the code and the remark.
         ids.clear();
         self.push_id(ids, response.phy_offset);
         let mut transaction_id = None;
@@ -313,7 +323,7 @@ impl SendResponseEncoder {
                 }
             }
             SendAckPayload::HalfMessage(id) => transaction_id = Some(&**id),
-            SendAckPayload::Waiting(handle) => recall_handle = Some(&**handle),
+            SendAckPayload::TimerMessage(handle) => recall_handle = Some(&**handle),
             SendAckPayload::Done | SendAckPayload::Frame(_) | SendAckPayload::Notifier(_) => {
                 let empty_response = RemotingCommand {
                     opaque: response.opaque,
@@ -373,8 +383,9 @@ pub struct PendingSendAckTable {
     awaiting_replication: CommitLogOffsetWaiters<SendAckWithConnection>,
     awaiting_flush_and_replication: CommitLogOffsetWaiters<SendAckWithConnection>,
     awaiting_page_cache_write: CommitLogOffsetWaiters<SendAckWithConnection>,
-    /// Whether any send has ever waited for a slave. [`Self::enqueue`] sets it before it re-reads
-    /// the watermarks.
+    /// Whether any send has ever waited for a slave. While it is false, the queues of the
+    /// replicated levels are empty and can be skipped. [`Self::enqueue`] sets it before it re-reads
+    /// the watermarks, so that no response is missed.
     has_waited_for_slave: AtomicBool,
     /// The response code and remark for a send that the slaves did not acknowledge in time.
     slave_timeout_response: (i32, &'static str),
@@ -382,7 +393,7 @@ pub struct PendingSendAckTable {
     ack_epoch: AtomicU64,
     /// The most recently ended epoch, kept until this broker becomes master again. The lock is held
     /// while `ack_epoch` is incremented.
-    last_ack_epoch_watermarks: Mutex<Option<EndedEpoch>>,
+    last_ended_epoch: Mutex<Option<EndedEpoch>>,
     encoder: ArcSwap<SendResponseEncoder>,
     metrics: Arc<BrokerMetrics>,
 }
@@ -400,7 +411,7 @@ impl PendingSendAckTable {
             slave_timeout_response: (response_code::FLUSH_SLAVE_TIMEOUT, NOT_REPLICATED),
             in_flight_bytes: AtomicI64::new(0),
             ack_epoch: AtomicU64::new(0),
-            last_ack_epoch_watermarks: Mutex::default(),
+            last_ended_epoch: Mutex::default(),
             encoder: ArcSwap::from_pointee(encoder),
             metrics,
         }
@@ -425,7 +436,7 @@ impl PendingSendAckTable {
     }
 
     /// Replaces the response encoder after `regionId` or `traceOn` has changed.
-    pub fn set_writer(&self, encoder: SendResponseEncoder) {
+    pub fn set_encoder(&self, encoder: SendResponseEncoder) {
         self.encoder.store(Arc::new(encoder));
     }
 
@@ -470,7 +481,10 @@ impl PendingSendAckTable {
         self.enqueue(level, None, ack, watermark)
     }
 
-    /// Queues `ack`, or returns it if it is already ready.
+    /// Queues `ack` until `watermark` reaches the end of its message, and returns `None`.
+    ///
+    /// If the watermark is already there, or the epoch of `ack` has ended, returns `ack` for the
+    /// caller to send. In the second case, it may have been turned into "outcome unknown".
     fn enqueue(
         &self,
         level: SendAckLevel,
@@ -487,12 +501,13 @@ impl PendingSendAckTable {
         let epoch = ack.ack_epoch_at_append;
         let entry = SendAckWithConnection { connection, ack };
 
-        // Count the bytes before queuing, because another thread may then send the response at any
-        // time.
+        // Count the bytes before queuing. Once the entry is queued, another thread may send the
+        // response and subtract them at any time.
         self.in_flight_bytes
             .fetch_add(to_i64(bytes), Ordering::Relaxed);
 
-        // If its epoch has ended, the response must not be queued, so treat it as ready.
+        // A response whose epoch has ended must not be queued, because other messages may take its
+        // place in the log. Treat it as ready, and let `check_epoch` decide its outcome.
         let effective_watermark = || {
             if self.epoch() == epoch {
                 watermark()
@@ -502,6 +517,7 @@ impl PendingSendAckTable {
         };
         let ready_entry = self.queue(level).wait(end, entry, effective_watermark)?;
 
+        // The response was not queued after all, so it is not in flight.
         self.in_flight_bytes
             .fetch_sub(to_i64(bytes), Ordering::Relaxed);
         Some(self.check_epoch(level, ready_entry.ack))
@@ -546,11 +562,14 @@ impl PendingSendAckTable {
 
     /// Ends the current ack epoch and begins the next.
     ///
-    /// Waiting sends that the given positions do not cover fail with "outcome unknown", because the
-    /// group's log may lose their messages. So do sends that are appended but not yet queued. Call
-    /// this before other messages can take their place in the log.
+    /// Waiting sends that have reached their level at `watermarks` and `replicated_offset` succeed.
+    /// The others fail with "outcome unknown", because the group's log may lose their messages.
+    /// Sends that are appended but not yet queued are judged by the same positions, in
+    /// [`Self::check_epoch`].
+    ///
+    /// Call this before other messages can take the place of these sends in the log.
     pub fn begin_epoch(&self, watermarks: CommitLogWatermarks, replicated_offset: u64) {
-        let mut ended_epoch = self.last_ack_epoch_watermarks.lock();
+        let mut ended_epoch = self.last_ended_epoch.lock();
         *ended_epoch = Some(EndedEpoch {
             epoch: self.ack_epoch.fetch_add(1, Ordering::AcqRel),
             watermarks,
@@ -565,14 +584,14 @@ impl PendingSendAckTable {
     /// Makes the outcome of every send from an earlier epoch unknown. Call this before the broker
     /// becomes master again, because its log may have been truncated in the meantime.
     pub fn forget_ended_epoch(&self) {
-        *self.last_ack_epoch_watermarks.lock() = None;
+        *self.last_ended_epoch.lock() = None;
     }
 
     /// Returns `ack` unchanged, or turned into "outcome unknown" if its epoch ended before it was
     /// committed.
     pub fn check_epoch(&self, level: SendAckLevel, ack: SendAck) -> SendAck {
         let was_committed = || {
-            let ended_epoch = self.last_ack_epoch_watermarks.lock();
+            let ended_epoch = self.last_ended_epoch.lock();
             ended_epoch
                 .as_ref()
                 .is_some_and(|ended| ended.has_committed(level, &ack))
@@ -639,8 +658,10 @@ impl PendingSendAckTable {
     /// Times out the sends that were received by `deadline` and still wait for a flush.
     ///
     /// Clients treat `FLUSH_DISK_TIMEOUT` as "stored", so an elected master uses that code only for
-    /// messages up to `replicated`. The outcome of later messages is unknown.
+    /// messages that end at or before the log position `replicated`. Later messages may still be
+    /// truncated, so they fail with "outcome unknown".
     pub fn expire(&self, deadline: Instant, replicated: u64) {
+        // Only `with_elections` changes the response code for a slave timeout.
         let is_elected = self.slave_timeout_response.0 != response_code::FLUSH_SLAVE_TIMEOUT;
         for level in [SendAckLevel::Flushed, SendAckLevel::FlushedReplicated] {
             let may_be_truncated =
@@ -778,7 +799,7 @@ mod tests {
     fn a_slow_disk_delays_responses_until_a_timeout() {
         let table = table();
         let a = connection();
-        let end = UNFLUSHED_WHEN_HELD + 1_000;
+        let end = BACKPRESSURE_UNFLUSHED_BYTES + 1_000;
         let slow = marks(end + 5_000, 0);
         let reached = || SendAckLevel::Confirmed.reached(&slow, 0);
         assert!(

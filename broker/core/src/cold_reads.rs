@@ -18,7 +18,7 @@ const IDLE_GROUP_TTL: Duration = Duration::from_secs(60);
 /// The maximum number of groups with their own threshold.
 const MAX_THRESHOLDS: usize = 10_000;
 /// The maximum number of pulls held because their group is over its limit.
-const MAX_HELD: usize = 10_000;
+const MAX_THROTTLED_PULLS: usize = 10_000;
 
 /// How many bytes may be read from the old part of the log in 5 s.
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +42,7 @@ impl Default for ColdReadLimiter {
     fn default() -> Self {
         Self {
             table: Mutex::default(),
-            waiting_pull_permits: Arc::new(Semaphore::new(MAX_HELD)),
+            waiting_pull_permits: Arc::new(Semaphore::new(MAX_THROTTLED_PULLS)),
         }
     }
 }

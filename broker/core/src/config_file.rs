@@ -50,7 +50,8 @@ pub enum ConfigFileError {
 }
 
 /// Reads and parses `path`, falling back to its `.bak` if the file is missing, empty or damaged.
-/// Returns `None` if neither exists.
+/// Returns `None` if both are missing or empty, and an error if one is damaged and the other is
+/// unusable, too.
 pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ConfigFileError> {
     let main_error = match read_one(path)? {
         Some(Ok(value)) => return Ok(Some(value)),
@@ -131,8 +132,8 @@ pub fn write(path: &Path, text: &str) -> io::Result<()> {
 
     let backup = backup_path(path);
     if path.exists() {
-        // The old file keeps its name until it is replaced, so one of the two names always has
-        // complete content.
+        // Link or copy the old file to the backup instead of renaming it, so that `path` exists
+        // with complete content at all times.
         match fs::remove_file(&backup) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -263,8 +264,9 @@ impl ConfigFileWriter {
         }
     }
 
-    /// Schedules replacing the content of `path` with `text`. The last call wins, so hold the lock
-    /// of the table that `text` encodes.
+    /// Schedules replacing the content of `path` with `text`. The last call wins, so call this
+    /// while holding the lock of the table that `text` encodes. Otherwise, older content could
+    /// overwrite newer content.
     pub fn save(&self, path: PathBuf, text: String) {
         self.put(path, FileContent::Ready(text));
     }
@@ -352,8 +354,10 @@ impl SharedConfigWriterState {
         }
     }
 
-    /// Writes one pending file, releasing the lock during the write. Returns false if no file is
-    /// due.
+    /// Writes one pending file that is due, releasing the lock during the write. A failed write is
+    /// queued again.
+    ///
+    /// Returns whether a write was attempted, which is false only if no file is due.
     fn write_next(state: &mut MutexGuard<'_, ConfigWriterState>) -> bool {
         let due_path = state
             .next_due()
@@ -376,12 +380,15 @@ impl SharedConfigWriterState {
         });
         state.is_writing = false;
 
+        // A file from `save_later` is not rewritten until a pause has passed that grows with its
+        // size.
         if is_paced {
             let pause = Duration::from_millis(text.len() as u64 / REWRITE_BYTES_PER_MS);
             let next = Instant::now() + pause.max(MIN_REWRITE_INTERVAL);
             state.next_write_at.insert(path.clone(), next);
         }
 
+        // A file has a log throttle only while its writes fail, so removing one marks a recovery.
         if let Err(error) = result {
             state.record_failed_write(path, text, &error);
         } else if state.error_log_throttles.remove(&path).is_some() {

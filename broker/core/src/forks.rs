@@ -2,8 +2,8 @@
 //! (`docs/adr/0028-forks-of-the-log.md`).
 //!
 //! New messages then get the queue offsets of the lost ones. A consumer that has read lost messages
-//! continues at its own offset, and would skip as many new ones. So the master that continues such a
-//! log records a *fork*: where each queue ended. A consumer may pull or commit past that end only
+//! continues at its own offset, and would skip as many new ones. So the master that continues such
+//! a log records a *fork*: where each queue ended. A consumer may pull or commit past that end only
 //! after it has *crossed* the fork, by reading from the end or from an earlier offset.
 //!
 //! This module holds plain data and does no I/O. Its lock is taken after all other locks, and may
@@ -17,8 +17,8 @@ use std::time::Duration;
 use runtime::sync::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// A fork expires after this time, because it also rewinds consumers that merely chose a later
-/// offset.
+/// A fork expires after this time. It should not last forever, because it also rewinds consumers
+/// that have lost nothing and merely chose a later offset.
 const FORK_LIFETIME_MS: i64 = 7 * 24 * 60 * 60 * 1000;
 /// Consumers that were running during the loss are expected to reconnect within this time after the
 /// fork.
@@ -30,9 +30,10 @@ pub(crate) const MAX_LIGHT_QUEUES: usize = 20_000;
 /// Maximum number of entries in each table of crossings (groups, broadcasting members and
 /// connections).
 const MAX_CROSSINGS: usize = 50_000;
-/// After a member has crossed a fork for its group, the others still cross one by one for this long.
-/// A member that has not rebalanced yet may go on using a queue that another one has taken over.
-/// Stock clients send a heartbeat every 30 s, and rebalance every 20 s.
+/// After one member has crossed a fork for its group, the other members must still cross
+/// individually for this long. The reason is that a member that has not rebalanced yet may go on
+/// using its old offset in a queue that another member has taken over. Stock clients send a
+/// heartbeat every 30 s, and rebalance every 20 s.
 const REBALANCE_PERIOD: Duration = Duration::from_mins(2);
 /// Maximum number of offsets that [`ForkTable::offer`] remembers.
 const MAX_OFFERED_OFFSETS: usize = 10_000;
@@ -42,7 +43,8 @@ const QUEUES_PER_ROW: usize = 32;
 /// Client ids that differ only after this many bytes count as one consumer.
 const MAX_MEMBER_BYTES: usize = 256;
 
-/// Identifies a fork. A log that is restored twice forks twice at the same position.
+/// Identifies a fork. The position alone would not suffice, because a log that is restored twice
+/// forks twice at the same position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ForkId {
@@ -115,11 +117,12 @@ pub enum Membership {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub(crate) enum ForkRow {
-    /// A master has continued the log. Snapshots repeat the fork without this row.
+    /// A master has just created a fork. A snapshot repeats the rows of existing forks, but not
+    /// this row.
     Created,
     /// Declares a fork. Queues that no later [`Self::QueueEnds`] row lists were empty at the fork.
     Fork { id: ForkId, has_light_queues: bool },
-    /// The next offsets of some queues at a fork.
+    /// The end offsets of some queues of a topic at a fork, as `(queue id, end offset)`.
     QueueEnds {
         fork: ForkId,
         topic: String,
@@ -127,8 +130,8 @@ pub(crate) enum ForkRow {
     },
     /// The reader has crossed this fork and all earlier ones.
     Crossed { reader: QueueReader, fork: ForkId },
-    /// The group has crossed no fork, although its first committed offset is past one. That offset
-    /// may come from lost messages.
+    /// The group has not crossed any fork, although the first offset that it committed is past one.
+    /// That offset may come from lost messages, so it does not prove a crossing.
     Unproven { group: QueueReader },
 }
 
@@ -217,8 +220,9 @@ struct Rebalance {
 struct Tables {
     /// The current forks, oldest first.
     forks: Vec<Fork>,
-    /// The newest fork that each group has crossed, or `None` for [`ForkRow::Unproven`]. If a crossing
-    /// is forgotten, the group's committed offset still proves it.
+    /// The newest fork that each group has crossed, or `None` for [`ForkRow::Unproven`]. Evicting a
+    /// group's crossing is harmless, because its committed offset past the fork still proves the
+    /// crossing.
     group_crossings: BoundedMap<QueueReader, Option<ForkId>, MAX_CROSSINGS>,
     /// The newest fork that each broadcasting member has crossed. A full table accepts no new
     /// members instead of evicting old ones, because an evicted member would reread everything
@@ -236,13 +240,16 @@ struct Tables {
 }
 
 impl Tables {
+    /// Applies a row of the state log to the tables.
     fn apply(&mut self, row: ForkRow) {
         match row {
+            // This row only marks an event. The fork itself is in the next two kinds of rows.
             ForkRow::Created => {}
             ForkRow::Fork {
                 id,
                 has_light_queues,
             } => {
+                // A fork may be declared again, for example by a snapshot.
                 if self.forks.iter().all(|fork| fork.id != id) {
                     self.push(Fork {
                         id,
@@ -256,6 +263,7 @@ impl Tables {
                     fork.ends.entry(topic).or_default().extend(ends);
                 }
             }
+            // A reader without a member id is a whole group.
             ForkRow::Crossed { reader, fork } if reader.member.is_empty() => {
                 self.group_crossings.insert(reader, Some(fork));
             }
@@ -327,8 +335,8 @@ pub struct UncrossedFork {
     /// The end offset of the queue at the fork, or the group's committed offset if that has
     /// advanced further since. A higher offset of the reader may come from lost messages.
     pub end_offset: i64,
-    /// The newest fork. A reader that crosses the oldest fork now has read no lost messages, so it
-    /// crosses all forks up to this one.
+    /// The newest fork. A reader that now crosses the oldest fork cannot have read the messages
+    /// that were lost at later forks, so it crosses all forks up to this one at once.
     pub newest: ForkId,
 }
 
@@ -347,12 +355,17 @@ impl ForkTable {
         !self.has_forks.load(Ordering::Acquire)
     }
 
-    /// The oldest fork that a consumer has not crossed.
+    /// The oldest fork that a consumer has not crossed in its queue, or `None` if it has crossed
+    /// all.
     ///
-    /// `committed_offset` is the group's committed offset, if the consumer shares the group's
-    /// offsets. `now` is the time of the monotonic clock. `is_relevant` receives the log position
-    /// of a fork, and returns false if the topic has been deleted since, so that its offsets began
-    /// anew.
+    /// A fork has been crossed if that is recorded for the consumer, or if the group's committed
+    /// offset is past the fork.
+    ///
+    /// - `committed_offset` is the group's committed offset, if the consumer shares the group's
+    ///   offsets.
+    /// - `now` is the time of the monotonic clock.
+    /// - `is_relevant` receives the log position of a fork. It returns false if the topic has been
+    ///   deleted since that fork, so that the topic's offsets began anew.
     pub fn first_uncrossed(
         &self,
         consumer: &ConsumerIdentity,
@@ -363,13 +376,18 @@ impl ForkTable {
         let group = &consumer.group;
         let tables = self.tables.lock();
         let newest = tables.forks.last()?.id;
+
+        // For a while after one member has crossed a fork for its group, that crossing does not
+        // apply to the other members, because they may not have rebalanced yet.
         let rebalance = tables
             .rebalances
             .get(group)
             .filter(|rebalance| now < rebalance.deadline);
 
-        // Count the forks that the consumer has crossed. A broadcasting member that relies on its
-        // group's crossing before its first heartbeat is rewound after that heartbeat.
+        // Count the forks whose crossing is recorded, either in the state log or for this
+        // connection. A broadcasting member has its own record in the log. But until its first
+        // heartbeat it is not known to broadcast, so it uses its group's record, and may be rewound
+        // afterwards.
         let logged_crossing = match (&consumer.membership, rebalance) {
             (Membership::Broadcasting(member), _) if tables.can_track(member) => {
                 tables.member_crossings.get(member).copied()
@@ -382,20 +400,25 @@ impl ForkTable {
             .count_through(logged_crossing)
             .max(tables.count_through(connection_crossing));
 
+        // The end of the queue at each remaining fork, oldest first.
         let mut end_offsets = tables.forks[crossed_count..]
             .iter()
             .filter(|fork| is_relevant(fork.id.position))
             .filter_map(|fork| fork.end(&group.topic, group.queue_id));
 
-        // Apart from the first commit, only a reset or a consumer that has crossed a fork moves a
-        // committed offset past it.
+        // A committed offset past a fork proves a crossing, because only a reset or a consumer that
+        // has crossed can move the offset there. The exception is a group's first commit, which is
+        // marked as unproven and ignored here.
         let committed_offset = if tables.is_unproven(group) {
             0
         } else {
             committed_offset.unwrap_or(0)
         };
         let end_offset = match rebalance {
+            // The commit may come from another member, so it proves no crossing for this consumer.
+            // But the consumer may go as far as the committed offset.
             Some(_) => end_offsets.next()?.max(committed_offset),
+            // Skip the forks that the committed offset has passed.
             None => end_offsets.find(|end| committed_offset <= *end)?,
         };
         Some(UncrossedFork { end_offset, newest })
@@ -419,8 +442,9 @@ impl ForkTable {
         self.tables.lock().forks.last().map(|fork| fork.id)
     }
 
-    /// Records that a consumer has crossed all forks up to `fork`. Only a master writes the
-    /// crossing to the state log.
+    /// Records that a consumer has crossed all forks up to `fork`: for its connection, for its
+    /// group and, if it broadcasts, for itself. `now` is the time of the monotonic clock. Only a
+    /// master writes the crossing to the state log.
     pub(crate) fn cross(
         &self,
         consumer: &ConsumerIdentity,
@@ -431,7 +455,9 @@ impl ForkTable {
         let group = &consumer.group;
         let mut tables = self.tables.lock();
 
-        // Only a consumer that has sent a heartbeat can have taken the queue from another member.
+        // The consumer may have taken over the queue from another member that still uses its old
+        // offset. So start a rebalance period, in which this crossing does not apply to the other
+        // members. A consumer that has not sent a heartbeat cannot have taken over a queue.
         let previous_crossing = tables.group_crossing(group);
         let is_member = !matches!(consumer.membership, Membership::Unknown);
         if is_member && previous_crossing != Some(fork) {
@@ -475,8 +501,9 @@ impl ForkTable {
         self.tables.lock().is_unproven(&reader)
     }
 
-    /// The fork that a broadcasting member has crossed before its first heartbeat, unless that
-    /// crossing is already known under its client id.
+    /// The fork that a broadcasting member crossed before its first heartbeat, when only its
+    /// connection identified it. Returns `None` if there is no such crossing, if it is already
+    /// recorded under the member's client id, or if there is no room to record it.
     pub fn anonymous_crossing(&self, consumer: &ConsumerIdentity) -> Option<ForkId> {
         let Membership::Broadcasting(member) = &consumer.membership else {
             return None;
@@ -518,8 +545,8 @@ impl ForkTable {
         });
     }
 
-    /// Applies rows of the state log. A snapshot replaces the forks, but not the crossings, because
-    /// the log lacks the crossings that only a slave has seen.
+    /// Applies rows of the state log. If the rows are a snapshot, they replace the existing forks.
+    /// The existing crossings are kept, because the log lacks those that only a slave has seen.
     pub(crate) fn apply_logged(&self, rows: Vec<ForkRow>, is_snapshot: bool) {
         self.change(|tables| {
             if is_snapshot {
@@ -550,8 +577,8 @@ impl ForkTable {
         }
     }
 
-    /// Changes the tables under their lock, and updates `has_forks`. Once no fork is left, all tables
-    /// are cleared.
+    /// Changes the tables under their lock, and updates `has_forks`. Once no fork is left, all
+    /// tables are cleared.
     fn change(&self, change: impl FnOnce(&mut Tables)) {
         let mut tables = self.tables.lock();
         change(&mut tables);
@@ -597,6 +624,7 @@ impl ForkTable {
                 Some(fork) if tables.count_through(crossing) > 0 => {
                     rows.push(ForkRow::Crossed { reader, fork });
                 }
+                // The fork has expired or was replaced, so its crossing no longer matters.
                 Some(_) => {}
             }
         }

@@ -17,13 +17,14 @@ pub fn receipt_handle(bytes: &[u8]) {
     }
 }
 
-/// Checks that the entries of a lease record can be applied, and survive a round trip through the
-/// encoder.
+/// Decodes the bytes as a record of pop leases. Checks that its entries can be applied to a queue
+/// without a panic, and that they survive a round trip through the encoder.
 pub fn leases(bytes: &[u8]) {
     let mut queue = QueuePopLeases::default();
     let mut encoder = PopLeaseRecordEncoder::default();
     let mut entries = Vec::new();
 
+    // Apply each decoded entry, and encode it again.
     let decode_result = record::read(bytes, |entry| {
         match &entry {
             PopLeaseRecordEntry::Change {
@@ -43,11 +44,12 @@ pub fn leases(bytes: &[u8]) {
     // The queries must not panic, whatever state the entries have produced.
     let _ = (
         queue.committable_offset(),
-        queue.messages(),
-        queue.expired(i64::MAX, 99),
+        queue.message_count(),
+        queue.collect_expired(i64::MAX, 99),
     );
 
-    // Only a valid record with entries can be compared after the round trip.
+    // Decoding the encoder's output must yield the same entries. This can be checked only for a
+    // valid record that has entries.
     if decode_result.is_err() || entries.is_empty() {
         return;
     }

@@ -33,9 +33,9 @@ impl<'a> Leadership<'a> {
         Self(broker)
     }
 
-    /// Applies the rest of the state log and becomes its writer. Corrects offsets that are past the
-    /// end of their queues; otherwise consumers and delay levels would skip the next messages. This
-    /// call blocks.
+    /// Prepares the promotion to master: applies the rest of the state log, and makes this broker
+    /// its writer. Also corrects offsets that are past the end of their queues, because consumers
+    /// and delay levels would otherwise skip the next messages. This call blocks.
     pub fn prepare(self) -> PromotionToken {
         let broker = self.0;
         broker.pending_send_acks.forget_ended_epoch();
@@ -44,21 +44,25 @@ impl<'a> Leadership<'a> {
             broker.store.record_promotion();
             broker.schedule.correct_offsets();
             broker.timers.correct_offset();
-            broker.metadata.offsets.correct(
+            broker.metadata.offsets.clamp_to_queue_ends(
                 |topic, queue_id| broker.store.cached_end_offset(topic, queue_id),
                 |topic, highest| broker.state_log.continue_lite_queue(topic, highest),
             );
 
+            // Return the delivery progress from which the state log continues.
             let mut progress = broker.schedule.delivery_progress();
-            if broker.store.max_offset(TIMER_TOPIC, 0) == 0 {
-                // Otherwise the timer files would stay in effect until the first delivery ends.
+            let has_no_timer_messages = broker.store.max_offset(TIMER_TOPIC, 0) == 0;
+            if has_no_timer_messages {
+                // Report the initial timer progress. Otherwise the log would have none until the
+                // first delivery ends, and the progress in the timer files would apply until then.
                 progress.timers = Some(TimerDeliveryProgress::default());
             }
             progress
         });
 
         if broker.node.elects_master() {
-            // The next master may have only the log, and none of this broker's metadata files.
+            // The next master may have only the log, and none of this broker's metadata files. So
+            // write any metadata that exists only in those files to the log.
             broker.state_log.log_detached_metadata();
         }
         PromotionToken(())
@@ -79,8 +83,9 @@ impl<'a> Leadership<'a> {
         });
     }
 
-    /// Gives up the master role, but lets waiting sends and state log writes continue. They finish
-    /// while the slaves receive the end of the log; call [`Self::step_down`] after that.
+    /// Gives up the master role, but lets waiting sends and state log writes continue. These finish
+    /// while the slaves receive the end of the log. Call [`Self::step_down`] once the slaves have
+    /// it.
     pub fn begin_handover(self, broker_id: i64) {
         self.0.node.role.update(|role| {
             if role.role == ReplicaRole::Master {
@@ -93,9 +98,9 @@ impl<'a> Leadership<'a> {
     /// Gives up the master role, and then abandons all writes that are not confirmed. The log is
     /// known to be committed up to `committed`; see [`BrokerState::mark_unknown_after`].
     ///
-    /// The role ends first, so that no request begins to wait after the waiting ones were answered.
-    /// Closing the write gate would prevent that too, but a log with fixed roles has no gate, and
-    /// the gate cannot be closed while the disk hangs.
+    /// The role is given up first, so that no further request begins to wait after the waiting
+    /// requests have been answered. Closing the log's write gate would prevent that too. But a log
+    /// with fixed roles has no gate, and the gate cannot be closed while the disk hangs.
     pub fn step_down(self, next: RoleAfterStepDown, committed: u64) {
         match next {
             RoleAfterStepDown::Slave(broker_id) => self.begin_handover(broker_id),

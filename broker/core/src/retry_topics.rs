@@ -33,7 +33,8 @@ fn splits(name: &str) -> impl Iterator<Item = (&str, &str)> {
 
 impl BrokerMetadata {
     /// Returns the owner of a retry topic, or `None` for other topics. If the metadata does not
-    /// identify an owner, it is the group `requesting_group`, provided that the name fits that group.
+    /// identify an owner, it is the group `requesting_group`, provided that the name fits that
+    /// group.
     pub fn retry_topic_owner<'a>(
         &self,
         topic: &'a str,
@@ -49,8 +50,8 @@ impl BrokerMetadata {
         })
     }
 
-    /// The group and popped topic of a retry topic whose `name` (without the prefix) has no `+`.
-    /// Returns `None` if it is the retry topic of pulls.
+    /// Returns the group and the popped topic of a retry topic whose `name` (without the prefix)
+    /// has no `+`. Returns `None` if the topic counts as the retry topic of pulls.
     fn ambiguous_pop_owner<'a>(
         &self,
         topic: &'a str,
@@ -60,8 +61,9 @@ impl BrokerMetadata {
         let is_requester = |(group, _): &(&str, &str)| Some(*group) == requesting_group;
 
         // In a store that Apache's broker has written, several groups may share a retry topic.
-        if let Some(claim) = self.claims(topic).find(is_requester) {
-            return Some(claim);
+        // Prefer the requesting group if it is one of them.
+        if let Some(owner) = self.pop_owners_with_offset(topic).find(is_requester) {
+            return Some(owner);
         }
 
         let is_pull_retry_topic =
@@ -70,14 +72,17 @@ impl BrokerMetadata {
             return None;
         }
 
-        self.claims(topic)
+        // Choose any group that has an offset in the topic. If there is none, choose the requesting
+        // group, provided that the name fits it.
+        self.pop_owners_with_offset(topic)
             .next()
             .or_else(|| splits(name).find(is_requester))
     }
 
     /// Whether a retry topic holds the pop retries of a group other than `group`.
     pub fn is_retry_topic_of_other(&self, topic: &str, group: &str) -> bool {
-        self.claims(topic).any(|(other, _)| other != group)
+        self.pop_owners_with_offset(topic)
+            .any(|(other, _)| other != group)
     }
 
     /// Whether a group may read this retry topic for its pops.
@@ -88,8 +93,9 @@ impl BrokerMetadata {
                 .is_some_and(|owner| owner.group == group)
     }
 
-    /// Chooses the form of the retry topic for new retries of a group's pops. This is the first
-    /// form, which all clients know, unless that name could be another group's.
+    /// Chooses the form of the retry topic for new retries of a group's pops. This is
+    /// `%RETRY%group_topic`, which all clients know, unless that name could be another group's. In
+    /// that case it is `%RETRY%group+topic`.
     pub fn pop_retry_kind(&self, group: &str, popped: &str) -> PopSourceTopicKind {
         let topic = PopSourceTopicKind::Retry.topic(group, popped);
         let name = &topic[RETRY_GROUP_TOPIC_PREFIX.len()..];
@@ -107,7 +113,10 @@ impl BrokerMetadata {
     }
 
     /// The groups that have an offset in a retry topic for pops, with the topics that they pop.
-    fn claims<'a>(&self, topic: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+    fn pop_owners_with_offset<'a>(
+        &self,
+        topic: &'a str,
+    ) -> impl Iterator<Item = (&'a str, &'a str)> {
         let name = topic.strip_prefix(RETRY_GROUP_TOPIC_PREFIX);
         splits(name.unwrap_or_default())
             .filter(move |(group, _)| self.offsets.query(group, topic, 0).is_some())

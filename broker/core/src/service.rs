@@ -13,7 +13,7 @@ use runtime::sync::{Condvar, Mutex};
 use runtime::thread::JoinHandle;
 use store::Clock;
 
-/// The wall clock may be set while a service waits, so it is read again in this interval.
+/// How often a waiting service reads the wall clock again, in case the clock has been set.
 pub const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Background work that is done in steps. An instance lives from one start until the next stop.
@@ -23,7 +23,7 @@ pub trait Service: Send {
 
     /// Does a part of the work. A long step must end soon after
     /// [`ServiceWakeupSignal::is_stopped`].
-    fn step(&mut self) -> ServiceNextStepSchedule;
+    fn step(&mut self) -> NextStep;
 
     /// Called once, after the last step.
     fn finish(&mut self) {}
@@ -31,7 +31,7 @@ pub trait Service: Send {
 
 /// When a service wants its next step. Except for [`Self::Retry`], a wake-up brings it forward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ServiceNextStepSchedule {
+pub enum NextStep {
     /// At once.
     Again,
     /// At this wall-clock time, in milliseconds since 1970.
@@ -90,13 +90,13 @@ impl ServiceWakeupSignal {
         std::mem::take(&mut *is_woken) || self.is_stopped()
     }
 
-    fn wait_for_step(&self, next: ServiceNextStepSchedule, clock: &dyn Clock) {
+    fn wait_for_step(&self, next: NextStep, clock: &dyn Clock) {
         match next {
-            ServiceNextStepSchedule::Again => {}
-            ServiceNextStepSchedule::At(at_ms) => self.wait_until(at_ms, clock),
-            ServiceNextStepSchedule::After(time) => drop(self.wait(Some(time))),
-            ServiceNextStepSchedule::Retry(time) => self.sleep(time),
-            ServiceNextStepSchedule::Idle => drop(self.wait(None)),
+            NextStep::Again => {}
+            NextStep::At(at_ms) => self.wait_until(at_ms, clock),
+            NextStep::After(time) => drop(self.wait(Some(time))),
+            NextStep::Retry(time) => self.sleep(time),
+            NextStep::Idle => drop(self.wait(None)),
         }
     }
 
@@ -115,7 +115,7 @@ impl ServiceWakeupSignal {
 /// How the steps of services are run.
 #[derive(Clone)]
 pub enum ServiceMode {
-    /// A thread for each service, which waits on this clock for [`ServiceNextStepSchedule::At`].
+    /// A thread for each service, which waits on this clock for [`NextStep::At`].
     Threads(Arc<dyn Clock>),
     /// No thread is started. A simulation or test calls [`ServiceRunner::step`].
     Manual,
@@ -143,7 +143,8 @@ impl ServiceRunner {
         }
     }
 
-    /// Starts the service, unless this runner is already running one.
+    /// Starts the service on a thread of its own, or with [`ServiceMode::Manual`] only keeps it for
+    /// [`Self::step`]. Does nothing if this runner is already running a service.
     ///
     /// # Errors
     ///
@@ -169,7 +170,8 @@ impl ServiceRunner {
                 }
             }));
 
-            // After a panic, `finish` is still called, but not before the service is stopped.
+            // After a panic, wait until the service is stopped, so that `finish` runs at the usual
+            // time. Then resume the panic, which `stop` reports.
             while !service.signal().is_stopped() {
                 service.signal().wait(None);
             }
@@ -200,7 +202,7 @@ impl ServiceRunner {
 
     /// Runs one step with [`ServiceMode::Manual`]. Returns `None` if no such
     /// service is running.
-    pub fn step(&self) -> Option<ServiceNextStepSchedule> {
+    pub fn step(&self) -> Option<NextStep> {
         match &mut *self.running.lock() {
             Some(RunningService::Manual(service)) => Some(service.step()),
             _ => None,
@@ -217,12 +219,12 @@ mod tests {
     use super::*;
 
     const NEVER: Duration = Duration::from_hours(1);
-    const PANIC: ServiceNextStepSchedule = ServiceNextStepSchedule::At(-1);
+    const PANIC: NextStep = NextStep::At(-1);
     const TIMEOUT: Duration = Duration::from_secs(120);
 
     struct RecordingService {
         signal: Arc<ServiceWakeupSignal>,
-        next: ServiceNextStepSchedule,
+        next: NextStep,
         calls: mpsc::Sender<&'static str>,
     }
 
@@ -231,7 +233,7 @@ mod tests {
             &self.signal
         }
 
-        fn step(&mut self) -> ServiceNextStepSchedule {
+        fn step(&mut self) -> NextStep {
             self.calls.send("step").unwrap();
             assert_ne!(self.next, PANIC);
             self.next
@@ -245,7 +247,7 @@ mod tests {
     fn start(
         runner: &ServiceRunner,
         signal: &Arc<ServiceWakeupSignal>,
-        next: ServiceNextStepSchedule,
+        next: NextStep,
     ) -> mpsc::Receiver<&'static str> {
         let signal = Arc::clone(signal);
         let (calls, received) = mpsc::channel();
@@ -268,9 +270,9 @@ mod tests {
         let runner = threaded();
         let signal = Arc::default();
         for next in [
-            ServiceNextStepSchedule::Idle,
-            ServiceNextStepSchedule::After(NEVER),
-            ServiceNextStepSchedule::At(i64::MAX),
+            NextStep::Idle,
+            NextStep::After(NEVER),
+            NextStep::At(i64::MAX),
         ] {
             let calls = start(&runner, &signal, next);
             assert_eq!(calls.recv_timeout(TIMEOUT), Ok("step"));
@@ -286,7 +288,7 @@ mod tests {
         let runner = threaded();
         let signal = Arc::<ServiceWakeupSignal>::default();
         signal.wake();
-        let calls = start(&runner, &signal, ServiceNextStepSchedule::Retry(NEVER));
+        let calls = start(&runner, &signal, NextStep::Retry(NEVER));
         assert_eq!(calls.recv_timeout(TIMEOUT), Ok("step"));
         assert!(calls.recv_timeout(Duration::from_millis(50)).is_err());
         runner.stop();
@@ -306,9 +308,9 @@ mod tests {
     fn a_second_start_keeps_the_running_service() {
         let runner = ServiceRunner::new("test", ServiceMode::Manual);
         let signal = Arc::default();
-        let first = start(&runner, &signal, ServiceNextStepSchedule::Again);
-        let second = start(&runner, &signal, ServiceNextStepSchedule::Idle);
-        assert_eq!(runner.step(), Some(ServiceNextStepSchedule::Again));
+        let first = start(&runner, &signal, NextStep::Again);
+        let second = start(&runner, &signal, NextStep::Idle);
+        assert_eq!(runner.step(), Some(NextStep::Again));
         runner.stop();
         assert_eq!(runner.step(), None);
         assert_eq!(Vec::from_iter(first), ["step", "finish"]);

@@ -52,7 +52,7 @@ const COLD_READERS: usize = 4;
 /// Limit of concurrent administrative requests that may block.
 const BLOCKING_WORKERS: usize = 8;
 /// Maximum number of tasks in a [`BlockingPool`]. Further ones are rejected as overload.
-const MAX_BLOCKING_WAITING: usize = 10_000;
+const MAX_BLOCKING_TASKS: usize = 10_000;
 /// Limit of pulls that wait for memory; further ones are refused as overload.
 const MAX_PULLS_WAITING_FOR_MEMORY: usize = 20_000;
 /// Timeout for writing a message that the broker itself produces.
@@ -108,7 +108,8 @@ impl MasterUnavailableReason {
         match self {
             Self::NotRunning(_) => response_code::NO_PERMISSION,
             Self::FixedSlave => response_code::SYSTEM_BUSY,
-            // Clients try another group after this code, but not after SLAVE_NOT_AVAILABLE.
+            // Clients retry at another broker group after SERVICE_NOT_AVAILABLE. They would not
+            // after SLAVE_NOT_AVAILABLE.
             Self::NotLeader
             | Self::CatchingUp(_)
             | Self::NoMaster
@@ -285,7 +286,8 @@ impl Default for SlowRequestResourcePools {
 pub struct BlockingPool {
     runtime: runtime::task::Handle,
     permits: Arc<Semaphore>,
-    waiting_task_count: Arc<AtomicUsize>,
+    /// The number of tasks that are running or waiting.
+    task_count: Arc<AtomicUsize>,
 }
 
 impl BlockingPool {
@@ -293,7 +295,7 @@ impl BlockingPool {
         Self {
             runtime: runtime::task::Handle::current(),
             permits: Arc::new(Semaphore::new(threads)),
-            waiting_task_count: Arc::default(),
+            task_count: Arc::default(),
         }
     }
 
@@ -301,13 +303,13 @@ impl BlockingPool {
     /// are waiting.
     #[must_use]
     pub fn run(&self, work: impl FnOnce() + Send + 'static) -> bool {
-        if self.waiting_task_count.fetch_add(1, Ordering::Relaxed) >= MAX_BLOCKING_WAITING {
-            self.waiting_task_count.fetch_sub(1, Ordering::Relaxed);
+        if self.task_count.fetch_add(1, Ordering::Relaxed) >= MAX_BLOCKING_TASKS {
+            self.task_count.fetch_sub(1, Ordering::Relaxed);
             return false;
         }
 
         let permits = Arc::clone(&self.permits);
-        let task_count = Arc::clone(&self.waiting_task_count);
+        let task_count = Arc::clone(&self.task_count);
         self.runtime.spawn(async move {
             let permit = permits.acquire_owned().await;
             let task = runtime::task::spawn_blocking(move || {
@@ -322,7 +324,7 @@ impl BlockingPool {
 
     /// Number of tasks that run or wait.
     pub fn tasks(&self) -> usize {
-        self.waiting_task_count.load(Ordering::Relaxed)
+        self.task_count.load(Ordering::Relaxed)
     }
 
     /// The runtime of the pool.
@@ -366,15 +368,17 @@ impl BrokerState {
         let namesrv_client = node.name_server_client();
         let clients = ClientManagers::default();
 
-        // With fixed roles the master may be down for a long time, so a slave serves what it has,
-        // unless its log is empty. A slave without name servers would never learn that it has
-        // caught up.
+        // A replica is an *initial copy* until it has caught up, because its offsets may be far too
+        // old. If the master is elected, every member starts as one. With fixed roles the master
+        // may be down for a long time, so only a slave with an empty log does. A slave without name
+        // servers is exempt, because it would never learn that it has caught up.
         let is_new_slave = node.role.role() == ReplicaRole::Slave
             && store.written_offset() == store.min_phy_offset()
             && !node.config().namesrv_addr.is_empty();
         let metadata_sync = MetadataSyncState::default();
         metadata_sync.set_initial_copy(node.elects_master() || is_new_slave);
 
+        // An elected master takes over the queue locks of ordered consumers from the log.
         if node.elects_master() {
             state_log.include_locks(Arc::clone(&clients.locks));
         }
@@ -438,8 +442,9 @@ impl BrokerState {
         self.node.registrar.is_up_to_date() && !self.state_log.has_unlogged_metadata()
     }
 
-    /// Waits until [`Self::is_metadata_published`] holds, and returns the log position at which the
-    /// records of the changes end. An unresponsive name server delays this only briefly.
+    /// Appends the pending changes of topics, groups and users, and waits until their records reach
+    /// `level` and the name servers know every topic. Returns the log position at which the records
+    /// end. An unresponsive name server delays this only briefly.
     ///
     /// # Errors
     ///
@@ -451,8 +456,8 @@ impl BrokerState {
         let state = Arc::clone(self);
         let (sender, receiver) = oneshot::channel();
         match level {
-            // The pool is bypassed, because sends and heartbeats must not wait for administrative
-            // requests.
+            // Sends and heartbeats use this level. They must not wait for administrative requests,
+            // so the task does not run in the pool `admin_requests`.
             MetadataAckLevel::Appended => drop(runtime::task::spawn_blocking(move || {
                 let _ = sender.send(state.state_log.flush_metadata().map_err(Into::into));
             })),
@@ -488,8 +493,8 @@ impl BrokerState {
             });
         })?;
 
-        // Apache's broker would apply the old offsets in the file to a new topic of this name, and
-        // skip messages.
+        // Save the offsets now. Otherwise, if Apache's broker took over this store, it would apply
+        // the deleted topic's offsets to a new topic of the same name, and skip messages.
         self.metadata.offsets.persist(&self.metadata.config_writer);
         self.node.stats.remove_topic(topic);
         Ok(())
@@ -519,7 +524,8 @@ impl BrokerState {
         }
 
         let result = change();
-        // This broker may have lost the master role while the change was waiting.
+        // This broker may have lost the master role during `change`. If so, roll back the part of
+        // the change that is not in the log. On a master, this call does nothing.
         self.state_log.discard_unlogged();
         let value = result?;
 
@@ -563,7 +569,8 @@ impl BrokerState {
 
         // A deposed master may find nothing to change in its stale tables. Only a record that is
         // confirmed after the request has arrived proves that the tables are current (Raft paper,
-        // section 8).
+        // section 8). So append an empty record if the log has not grown, and wait for a position
+        // past the earlier end.
         if self.store.appended_offset() == log_end_before.phy_offset {
             self.state_log.append_no_op()?;
         }
@@ -575,7 +582,9 @@ impl BrokerState {
     }
 
     /// Returns how durable a record that ends at `end` must be before the broker responds, and the
-    /// response code. `no_wait` is the message property `WAIT=false`.
+    /// response code: success, or SLAVE_NOT_AVAILABLE if a synchronous master has no slave to wait
+    /// for. `no_wait` is the message property `WAIT=false`, which waives both flush and
+    /// replication.
     #[inline]
     pub fn ack_level(&self, config: &BrokerConfig, no_wait: bool, end: u64) -> (SendAckLevel, i32) {
         if self.node.settings.dledger.is_some() {
@@ -591,9 +600,12 @@ impl BrokerState {
             SendAckLevel::Confirmed
         };
 
-        // In controller mode, `Confirmed` means that every electable member has the record.
-        if config.broker_role != BrokerRole::SyncMaster || no_wait || config.enable_controller_mode
-        {
+        // Only a synchronous master with a fixed role needs a level that includes its slaves. In
+        // controller mode, `Confirmed` already means that every electable member has the record.
+        let needs_slave_ack = config.broker_role == BrokerRole::SyncMaster
+            && !no_wait
+            && !config.enable_controller_mode;
+        if !needs_slave_ack {
             return (local_level, response_code::SUCCESS);
         }
 
@@ -624,6 +636,9 @@ impl BrokerState {
         end: u64,
     ) -> (SendAckLevel, i32) {
         let (level, code) = self.ack_level(config, no_wait, end);
+
+        // Only controller mode changes the level: an asynchronous master may respond before the
+        // record is replicated and visible, and all other sends wait for the slaves.
         match level {
             _ if !config.enable_controller_mode => (level, code),
             SendAckLevel::Flushed => (SendAckLevel::FlushedReplicated, code),
@@ -653,6 +668,7 @@ impl BrokerState {
         let old_addresses = addresses();
         let (old_config, new_config) = self.node.change_config(change);
 
+        // Register again if the name servers or this broker's own addresses have changed.
         if new_config.namesrv_addr != old_config.namesrv_addr || addresses() != old_addresses {
             self.routes.set_name_servers(&new_config.namesrv_addr);
             self.node.registrar.register_all();
@@ -661,9 +677,11 @@ impl BrokerState {
         self.store
             .reconfigure(&store_config(&self.node.settings, &new_config));
 
+        // Clients learn of a new permission from the name servers, so `touch` registers all topics
+        // again.
         if new_config.broker_permission != old_config.broker_permission {
             self.node.stats.reset_idle_time();
-            self.metadata.topics.touch();
+            self.metadata.topics.advance_version();
         }
 
         // The placement of topics depends on `brokerPermission` and `lostBrokerGroups`.
@@ -672,12 +690,13 @@ impl BrokerState {
             .topics
             .update_auto_create_template(&new_config);
 
-        if (&new_config.region_id, new_config.trace_on)
-            != (&old_config.region_id, old_config.trace_on)
-        {
+        // Every response to a send contains the region id and the trace switch.
+        let has_send_response_changed = new_config.region_id != old_config.region_id
+            || new_config.trace_on != old_config.trace_on;
+        if has_send_response_changed {
             let host = self.node.store_host();
             let writer = SendResponseEncoder::new(host, &new_config.region_id, new_config.trace_on);
-            self.pending_send_acks.set_writer(writer);
+            self.pending_send_acks.set_encoder(writer);
         }
     }
 
@@ -801,8 +820,11 @@ impl BrokerState {
     }
 
     /// Blocks until `is_reached` returns true, which is checked whenever a watermark moves and
-    /// every `interval`. Returns false on timeout, if the store has failed, or if the outcome has
-    /// become unknown since `epoch`.
+    /// every `interval`.
+    ///
+    /// `epoch` is [`PendingSendAckTable::epoch`] from before the append. A new epoch means that the
+    /// log may have lost the record, so the result is then false even if the position is reached.
+    /// It is also false on timeout, or if the store fails first.
     fn wait_for_log(&self, epoch: u64, interval: Duration, is_reached: impl Fn() -> bool) -> bool {
         if is_reached() {
             return epoch == self.pending_send_acks.epoch();
@@ -813,8 +835,13 @@ impl BrokerState {
                 || self.store.poisoned().is_some()
                 || self.pending_send_acks.epoch() != epoch
         };
+
+        // The wait goes through the clock, so that a simulation can run other work until `is_done`
+        // instead of blocking.
         self.node.clock.wait(&is_done, &mut || {
             let deadline = runtime::time::now() + INNER_PUT_TIMEOUT;
+
+            // `watermark_moved` notifies the condition variable only while a waiter is counted.
             self.write_waiters
                 .waiter_count
                 .fetch_add(1, Ordering::SeqCst);

@@ -11,7 +11,8 @@ pub(crate) fn text_property<'a>(record: &MessageRecordView<'a>, name: &str) -> &
     text.and_then(Result::ok).unwrap_or_default()
 }
 
-/// A copy of `record` for `queue`. Its encoded `properties` must have the same tags and keys.
+/// A copy of `record` for `queue`, with the encoded `properties`. They must have the same tags and
+/// keys as `record`, from which the copy is indexed.
 pub fn copy_of<'a>(
     queue: &'a Arc<ConsumeQueue>,
     record: &MessageRecordView<'a>,

@@ -5,7 +5,7 @@
 //! which half messages are finished. When a broker becomes master, it loads this table from the two
 //! queues ([`HalfMessageTableLoader`]), and updates it from then on. The table quickly answers
 //! whether a half message is finished, and which ones are open. For old half messages, only the op
-//! queue has the answer ([`FinishHalfMessageOutcome::Forgotten`]).
+//! queue has the answer ([`FinishHalfMessageOutcome::TooOld`]).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -16,14 +16,14 @@ use runtime::sync::{Condvar, Mutex};
 
 use crate::service::ServiceWakeupSignal;
 
-/// The table has the states of this many half messages before the first open one.
-const REMEMBERED: i64 = 1 << 20;
+/// The table keeps the states of this many half messages before the first open one.
+const RETAINED_STATES: i64 = 1 << 20;
 /// The table is authoritative for this many half messages before the first open one. It keeps the
-/// older part of [`REMEMBERED`] only because the originals of copies may lie there.
-const COMPLETE: i64 = REMEMBERED / 2;
-/// An original that is finished more than this many messages before the end of the half queue may
-/// leave the table before its copies do.
-const DISTANT: i64 = REMEMBERED / 4;
+/// older part of [`RETAINED_STATES`] only because the originals of copies may lie there.
+const AUTHORITATIVE_STATES: i64 = RETAINED_STATES / 2;
+/// A message is *distant* if it lies more than this many messages before the end of the half queue.
+/// The state of a distant original may be dropped from the table before the states of its copies.
+const DISTANT_MESSAGE_GAP: i64 = RETAINED_STATES / 4;
 /// Maximum number of [`HalfMessageTableInner::half_op_checkpoints`]. Exceeding it only delays the
 /// committed offset of the op queue.
 const MAX_CHECKPOINTS: usize = 1_024;
@@ -50,17 +50,19 @@ struct HalfMessageStateBitmap {
     first_offset: i64,
     /// The highest end of the half queue that is known. The table never grows beyond it.
     half_queue_max_offset: i64,
+    /// Two bits for each message, with the value of its [`HalfMessageState`].
     words: VecDeque<u64>,
     /// From this offset on, the table knows every decision about a message and its original.
     all_decisions_known_from_offset: i64,
-    /// Finished messages that were [`DISTANT`] and may have copies. Each offset maps to the value
-    /// of [`Self::half_queue_max_offset`] at the time at which the message was finished.
+    /// Finished messages that were [distant](DISTANT_MESSAGE_GAP) and may have copies, so that the
+    /// decision outlives their bits in `words`. Each offset maps to the value of
+    /// [`Self::half_queue_max_offset`] when the message was finished, which is past all its copies.
     old_finished_half_offsets: BTreeMap<i64, i64>,
 }
 
 impl HalfMessageStateBitmap {
     fn new(complete_from_offset: i64, half_queue_end: i64) -> Self {
-        let offset = (complete_from_offset - REMEMBERED).max(0);
+        let offset = (complete_from_offset - RETAINED_STATES).max(0);
         Self {
             first_offset: offset - offset % STATES_PER_WORD,
             half_queue_max_offset: half_queue_end,
@@ -71,7 +73,7 @@ impl HalfMessageStateBitmap {
 
     /// The index of the word that holds the state of this offset, and the shift within that word.
     /// Returns `None` for an offset before the table.
-    fn place(&self, offset: i64) -> Option<(usize, u32)> {
+    fn bit_position(&self, offset: i64) -> Option<(usize, u32)> {
         let index = offset
             .checked_sub(self.first_offset)
             .filter(|index| *index >= 0)?;
@@ -81,7 +83,7 @@ impl HalfMessageStateBitmap {
 
     fn get(&self, offset: i64) -> HalfMessageState {
         let bits = self
-            .place(offset)
+            .bit_position(offset)
             .and_then(|(word, shift)| Some(self.words.get(word)? >> shift & 3));
         match bits {
             Some(1) => HalfMessageState::Finished,
@@ -91,11 +93,16 @@ impl HalfMessageStateBitmap {
         }
     }
 
-    /// Sets the state of an existing message. Other offsets are ignored.
+    /// Sets the state of a message. The bits are left unchanged if the offset is before the table
+    /// or past the end of the half queue.
     fn set(&mut self, offset: i64, half_state: HalfMessageState) {
+        // Record the decision about a distant message separately, because its copies may outlive
+        // its bits.
         if half_state != HalfMessageState::Finished {
             self.old_finished_half_offsets.remove(&offset);
-        } else if self.half_queue_max_offset - offset > DISTANT && self.may_have_copies(offset) {
+        } else if self.half_queue_max_offset - offset > DISTANT_MESSAGE_GAP
+            && self.may_have_copies(offset)
+        {
             self.old_finished_half_offsets
                 .insert(offset, self.half_queue_max_offset);
         }
@@ -103,7 +110,7 @@ impl HalfMessageStateBitmap {
         if offset >= self.half_queue_max_offset {
             return;
         }
-        let Some((word, shift)) = self.place(offset) else {
+        let Some((word, shift)) = self.bit_position(offset) else {
             return;
         };
 
@@ -122,7 +129,7 @@ impl HalfMessageStateBitmap {
     /// The first open message in `from..end`.
     fn next_open(&self, mut from: i64, end: i64) -> Option<i64> {
         while from < end {
-            let Some((word_index, shift)) = self.place(from) else {
+            let Some((word_index, shift)) = self.bit_position(from) else {
                 return Some(from);
             };
             let Some(word) = self.words.get(word_index) else {
@@ -170,10 +177,11 @@ impl HalfMessageTableLoader {
         }
     }
 
-    /// Adds the content of an op message. Call this in the order of the op queue.
-    pub fn op(&mut self, offset: i64, half_state: HalfMessageState) {
-        // A commit that races with a transaction check may be appended before the copy that the
-        // check makes.
+    /// Applies the state that an op message gives to the half message at `offset`. Call this in the
+    /// order of the op queue.
+    pub fn apply_op(&mut self, offset: i64, half_state: HalfMessageState) {
+        // A finished message stays finished. A commit that races with a transaction check may be
+        // appended before the op message that marks the half message as moved.
         if self.half_states.get(offset) != HalfMessageState::Finished {
             self.half_states.set(offset, half_state);
         }
@@ -207,17 +215,17 @@ pub struct HalfMessageOffsets {
 /// The result of [`HalfMessageTable::finish`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FinishHalfMessageOutcome {
-    /// The table is still being read.
-    NotKnown,
+    /// The table is not loaded yet.
+    NotLoaded,
     /// The half queue has no such message.
     NoSuchMessage,
     /// The transaction was committed or rolled back before.
-    Already,
+    AlreadyFinished,
     /// The message is too old for the table. If the op queue has no decision about it either,
     /// [`HalfMessageTable::finish_undecided`] finishes it.
-    Forgotten,
+    TooOld,
     /// The transaction is finished by this call, which [`HalfMessageTable::undo_finish`] can undo.
-    Now(FinishUndoRecord),
+    Finished(FinishUndoRecord),
 }
 
 /// The states of a half message and its original before [`HalfMessageTable::finish`], which
@@ -275,14 +283,17 @@ impl HalfMessageTableInner {
             .any(|offset| self.half_states.get(*offset) == HalfMessageState::Finished)
     }
 
+    /// Marks a message and its original as finished, unless one of them is already. `end` is the
+    /// end of the half queue.
     fn finish(&mut self, half: HalfMessageOffsets, end: i64) -> FinishHalfMessageOutcome {
         if !self.is_loaded {
-            return FinishHalfMessageOutcome::NotKnown;
+            return FinishHalfMessageOutcome::NotLoaded;
         }
         if half.queue_offset.max(half.original_queue_offset) >= end {
             return FinishHalfMessageOutcome::NoSuchMessage;
         }
 
+        // The transaction is finished if either the message or its original is.
         self.half_states.half_queue_max_offset = self.half_states.half_queue_max_offset.max(end);
         let undo = FinishUndoRecord {
             half,
@@ -292,14 +303,14 @@ impl HalfMessageTableInner {
         if undo.previous_state == HalfMessageState::Finished
             || undo.previous_state_of_original == HalfMessageState::Finished
         {
-            return FinishHalfMessageOutcome::Already;
+            return FinishHalfMessageOutcome::AlreadyFinished;
         }
 
         self.half_states
             .set(half.queue_offset, HalfMessageState::Finished);
         self.half_states
             .set(half.original_queue_offset, HalfMessageState::Finished);
-        FinishHalfMessageOutcome::Now(undo)
+        FinishHalfMessageOutcome::Finished(undo)
     }
 
     /// Restores the earlier state of a message. If that reopens the message, the offsets that are
@@ -319,7 +330,7 @@ impl HalfMessageTableInner {
 
     /// Advances [`Self::first_unresolved_offset`] to the first open message, and drops the states
     /// that are no longer needed.
-    fn move_begin(&mut self, end: i64) {
+    fn advance_first_unresolved(&mut self, end: i64) {
         let end = end.max(self.first_unresolved_offset);
         self.first_unresolved_offset = self
             .half_states
@@ -329,9 +340,9 @@ impl HalfMessageTableInner {
         self.half_states.all_decisions_known_from_offset = self
             .half_states
             .all_decisions_known_from_offset
-            .max(self.first_unresolved_offset - COMPLETE);
+            .max(self.first_unresolved_offset - AUTHORITATIVE_STATES);
         self.half_states
-            .forget_before(self.first_unresolved_offset - REMEMBERED);
+            .forget_before(self.first_unresolved_offset - RETAINED_STATES);
     }
 }
 
@@ -432,14 +443,14 @@ impl HalfMessageTable {
     }
 
     /// Finishes a transaction, because its producer has committed it or rolled it back. If several
-    /// threads do this at the same time, only one gets [`FinishHalfMessageOutcome::Now`]. `end` is
-    /// the end of the half queue.
+    /// threads do this at the same time, only one gets [`FinishHalfMessageOutcome::Finished`].
+    /// `end` is the end of the half queue.
     pub fn finish(&self, half: HalfMessageOffsets, end: i64) -> FinishHalfMessageOutcome {
         let mut table = self.table.lock();
         if half.queue_offset < table.half_states.all_decisions_known_from_offset
             && !table.is_finished(half)
         {
-            return FinishHalfMessageOutcome::Forgotten;
+            return FinishHalfMessageOutcome::TooOld;
         }
         table.finish(half, end)
     }
@@ -518,11 +529,14 @@ impl HalfMessageTable {
         if !table.is_loaded {
             return 0;
         }
-        table.move_begin(end);
+        table.advance_first_unresolved(end);
 
-        // Assume that all messages are open, and subtract those whose state is not 0.
+        // Assume that all messages are open, and subtract those with a nonzero state. In the first
+        // word, the mask skips the messages before the first unresolved one.
         let mut open_count = u64::try_from(end - table.first_unresolved_offset).unwrap_or(0);
-        let Some((first_word, shift)) = table.half_states.place(table.first_unresolved_offset)
+        let Some((first_word, shift)) = table
+            .half_states
+            .bit_position(table.first_unresolved_offset)
         else {
             return open_count;
         };
@@ -535,12 +549,19 @@ impl HalfMessageTable {
         open_count
     }
 
-    /// Returns new offsets to commit, if there are any.
+    /// Returns new offsets to commit for the half queue and the op queue, or `None` if they have
+    /// not changed. Call this periodically. `durable_position` is the position up to which the log
+    /// is durable.
     ///
-    /// The offsets lag behind the first open message: by at least two calls, and until the matching
-    /// op messages are durable. `durable_position` is the position up to which the log is durable. So a broker
-    /// that continues from these offsets after a power failure, or a slave that copied them, finds
-    /// the op message of each half message below them.
+    /// The offset of the first open half message is committed in three steps:
+    ///
+    /// 1. One call notes it as `previous_unresolved_offset`.
+    /// 2. A later call makes it the pending commit, together with the end of the log, which by then
+    ///    includes the op messages of all earlier half messages.
+    /// 3. A third call returns it, once the log is durable up to that end.
+    ///
+    /// So a broker that continues from these offsets after a power failure, or a slave that copied
+    /// them, finds the op message of each half message below them.
     pub fn advance(
         &self,
         ends: TransactionQueueEnds,
@@ -551,7 +572,8 @@ impl HalfMessageTable {
             return None;
         }
 
-        // Take the pending commit if its op messages are durable by now, and start the next one.
+        // Steps 3 and 2: take the pending commit if its op messages are durable by now, and start
+        // the next one.
         let durable_commit = table
             .pending_offset_commit
             .take_if(|(_, log)| *log <= durable_position);
@@ -559,10 +581,13 @@ impl HalfMessageTable {
             table.pending_offset_commit = Some((table.previous_unresolved_offset, ends.commit_log));
         }
 
-        table.move_begin(ends.half_queue);
+        // Step 1: note the first open half message.
+        table.advance_first_unresolved(ends.half_queue);
         table.previous_unresolved_offset = table.first_unresolved_offset;
 
-        // Record a checkpoint, which later shows how far the op queue may be committed.
+        // Record the two queue ends as a checkpoint: the op queue may be committed up to its end
+        // once the half queue is committed up to its end. If the list is full, replace the newest
+        // checkpoint.
         if table.half_op_checkpoints.back() != Some(&(ends.half_queue, ends.op_queue)) {
             if table.half_op_checkpoints.len() == MAX_CHECKPOINTS {
                 table.half_op_checkpoints.pop_back();
@@ -577,7 +602,7 @@ impl HalfMessageTable {
         let mut op = table.committed_offsets.op;
         while let Some((_, checkpoint_op)) = table
             .half_op_checkpoints
-            .pop_front_if(|checkpoint| checkpoint.0 <= half)
+            .pop_front_if(|(checkpoint_half, _)| *checkpoint_half <= half)
         {
             op = checkpoint_op;
         }
@@ -593,7 +618,7 @@ impl HalfMessageTable {
 mod tests {
     use super::*;
 
-    const END: i64 = 2 * REMEMBERED;
+    const END: i64 = 2 * RETAINED_STATES;
 
     fn half(queue_offset: i64) -> HalfMessageOffsets {
         HalfMessageOffsets {
@@ -621,14 +646,14 @@ mod tests {
 
     fn now(finish: FinishHalfMessageOutcome) -> FinishUndoRecord {
         match finish {
-            FinishHalfMessageOutcome::Now(undo) => undo,
+            FinishHalfMessageOutcome::Finished(undo) => undo,
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
     fn states_are_read_back_across_word_boundaries() {
-        let mut half_states = HalfMessageStateBitmap::new(REMEMBERED + 70, 264);
+        let mut half_states = HalfMessageStateBitmap::new(RETAINED_STATES + 70, 264);
         let all = [
             HalfMessageState::Finished,
             HalfMessageState::Open,
@@ -666,7 +691,7 @@ mod tests {
         let undo = now(table.finish(half(0), END));
         assert_eq!(
             table.finish(half(0), END),
-            FinishHalfMessageOutcome::Already
+            FinishHalfMessageOutcome::AlreadyFinished
         );
         assert_eq!(table.open(0, 2, 9), [1]);
         table.undo_finish(undo);
@@ -683,7 +708,7 @@ mod tests {
         let generation = table.invalidate();
         let mut reading =
             HalfMessageTableLoader::new(TransactionConsumerOffsets { half: 13, op: 0 }, END);
-        reading.op(11, HalfMessageState::Moved);
+        reading.apply_op(11, HalfMessageState::Moved);
         assert_eq!(
             reading.finish_escaped(table.escaped_offsets()[0].clone()),
             [10, 12]
@@ -691,13 +716,13 @@ mod tests {
         assert!(table.replace(reading, generation));
         assert_eq!(
             table.finish(half(10), END),
-            FinishHalfMessageOutcome::Already
+            FinishHalfMessageOutcome::AlreadyFinished
         );
 
         now(table.finish_undecided(half(11), END));
         assert_eq!(
             table.finish(half(12), END),
-            FinishHalfMessageOutcome::Already
+            FinishHalfMessageOutcome::AlreadyFinished
         );
         assert_eq!(table.open(0, 15, 9), [13, 14]);
     }
@@ -707,12 +732,12 @@ mod tests {
         let table = HalfMessageTable::default();
         let generation = table.invalidate();
         let mut reading = HalfMessageTableLoader::new(TransactionConsumerOffsets::default(), END);
-        reading.op(0, HalfMessageState::Finished);
-        reading.op(0, HalfMessageState::Moved);
+        reading.apply_op(0, HalfMessageState::Finished);
+        reading.apply_op(0, HalfMessageState::Moved);
         assert!(table.replace(reading, generation));
         assert_eq!(
             table.finish(copy(1, 0), END),
-            FinishHalfMessageOutcome::Already
+            FinishHalfMessageOutcome::AlreadyFinished
         );
     }
 
@@ -726,11 +751,11 @@ mod tests {
         assert!(table.is_finished(copy(2, 0)));
         assert_eq!(
             table.finish(copy(2, 0), END),
-            FinishHalfMessageOutcome::Already
+            FinishHalfMessageOutcome::AlreadyFinished
         );
         assert_eq!(
             table.finish(copy(1, 0), END),
-            FinishHalfMessageOutcome::Already
+            FinishHalfMessageOutcome::AlreadyFinished
         );
         // The copy must not be checked again.
         assert!(!table.mark_moved(copy(2, 0), END));
@@ -745,7 +770,7 @@ mod tests {
         now(table.finish(half(0), END));
         assert_eq!(
             table.finish(half(0), END),
-            FinishHalfMessageOutcome::Already
+            FinishHalfMessageOutcome::AlreadyFinished
         );
     }
 
@@ -762,7 +787,7 @@ mod tests {
         assert_eq!(table.open(0, 2, 9), [0]);
         assert_eq!(
             table.finish(half(1), END),
-            FinishHalfMessageOutcome::Already
+            FinishHalfMessageOutcome::AlreadyFinished
         );
     }
 
@@ -771,7 +796,7 @@ mod tests {
         let table = HalfMessageTable::default();
         assert_eq!(
             table.finish(half(3), END),
-            FinishHalfMessageOutcome::NotKnown
+            FinishHalfMessageOutcome::NotLoaded
         );
 
         let late = table.invalidate();
@@ -784,7 +809,7 @@ mod tests {
             (4, HalfMessageState::Finished),
             (2, HalfMessageState::Finished),
         ] {
-            reading.op(offset, half_state);
+            reading.apply_op(offset, half_state);
         }
 
         assert!(!table.replace(
@@ -796,14 +821,11 @@ mod tests {
         assert_eq!(table.open(0, 6, 9), [3, 5]);
         assert_eq!(
             table.finish(half(1), END),
-            FinishHalfMessageOutcome::Already
+            FinishHalfMessageOutcome::AlreadyFinished
         );
 
         // This message is below the committed offset, and no op message that was read refers to it.
-        assert_eq!(
-            table.finish(half(0), END),
-            FinishHalfMessageOutcome::Forgotten
-        );
+        assert_eq!(table.finish(half(0), END), FinishHalfMessageOutcome::TooOld);
 
         table.undo_finish(now(table.finish_undecided(half(0), END)));
         assert_eq!(table.open(0, 6, 9), [3, 5]);
@@ -816,7 +838,7 @@ mod tests {
         now(table.finish_undecided(half(0), END));
         assert_eq!(
             table.finish(copy(last, 0), END),
-            FinishHalfMessageOutcome::Already
+            FinishHalfMessageOutcome::AlreadyFinished
         );
         assert!(!table.mark_moved(copy(last, 0), END));
     }
@@ -855,14 +877,17 @@ mod tests {
     #[test]
     fn the_table_stays_small() {
         let table = known(0);
-        let end = REMEMBERED + 1_000;
+        let end = RETAINED_STATES + 1_000;
         for offset in (0..end).rev() {
             now(table.finish(half(offset), END));
         }
         assert_eq!(table.count(end), 0);
 
         let words = table.table.lock().half_states.words.len();
-        assert!(words as i64 <= REMEMBERED / STATES_PER_WORD + 1, "{words}");
+        assert!(
+            words as i64 <= RETAINED_STATES / STATES_PER_WORD + 1,
+            "{words}"
+        );
         assert!(
             table
                 .table
@@ -871,10 +896,7 @@ mod tests {
                 .old_finished_half_offsets
                 .is_empty()
         );
-        assert_eq!(
-            table.finish(half(0), END),
-            FinishHalfMessageOutcome::Forgotten
-        );
+        assert_eq!(table.finish(half(0), END), FinishHalfMessageOutcome::TooOld);
     }
 
     #[test]

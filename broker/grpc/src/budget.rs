@@ -23,12 +23,14 @@ use tokio::time::{Instant, Sleep, sleep};
 pub(crate) const CALL_WINDOW: u32 = 128 << 10;
 /// The HTTP/2 flow-control window that all calls of a connection share.
 pub(crate) const CONNECTION_WINDOW: u32 = 4 << 20;
-/// Limit on the calls of a connection that wait for memory. They must leave part of the
-/// connection's window to the calls that already have their memory.
+/// Limit on the calls of a connection that wait for memory. The unread data of each such call can
+/// fill its [`CALL_WINDOW`], so together they take at most three quarters of the connection's
+/// window. The rest stays free for the calls that already have their memory.
 const MAX_WAITING_CALLS: u32 = CONNECTION_WINDOW / CALL_WINDOW / 4 * 3;
 /// Interval in which the progress of a peer is checked.
 pub(crate) const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
-/// A long message is passed on in slices of this size, which show the progress of its reader.
+/// A long message is handed to HTTP/2 in slices of this size. HTTP/2 asks for the next slice only
+/// when it can send more, so the slices show how fast the peer reads.
 const SLICE_BYTES: usize = 128 << 10;
 /// How long a response pauses while its pool is overdrawn.
 const OVERDRAFT_PAUSE: Duration = Duration::from_millis(20);
@@ -60,8 +62,8 @@ impl ConnectionBudget {
         }
     }
 
-    /// Waits for memory for a request message. Returns `None` if too many calls are already
-    /// waiting.
+    /// Waits for memory for a request message. Returns `None` if the call cannot wait, because too
+    /// many calls are already waiting, on this connection or in the whole process.
     pub(crate) async fn reserve_request(&self, bytes: usize) -> Option<MemoryReservation> {
         let requests = &self.memory.requests;
         if let Some(memory) = requests.try_reserve(bytes) {
@@ -69,7 +71,8 @@ impl ConnectionBudget {
         }
 
         let _permit = self.waiting_call_permits.try_acquire().ok()?;
-        // HTTP/2 buffers what the client sends while the call waits.
+        // While the call waits, HTTP/2 buffers up to one window of the client's data, so reserve
+        // memory for that window too.
         let _window = self
             .memory
             .pre_admission_requests
@@ -77,11 +80,14 @@ impl ConnectionBudget {
         Some(requests.reserve(bytes).await)
     }
 
-    /// Wraps a response body, and counts it in the memory budget if it `may_be_long`.
-    pub(crate) fn count<B>(&self, may_be_long: bool, body: B) -> AccountedBody<B> {
+    /// Wraps a response body. If it `may_be_long`, its chunks are counted in the memory budget, and
+    /// [`Self::poll_stalled`] monitors whether the peer reads them.
+    pub(crate) fn account_for<B>(&self, may_be_long: bool, body: B) -> AccountedBody<B> {
         let memory_tracker = may_be_long.then(|| {
             let sent_bytes = Arc::default();
             let mut responses = self.monitored_responses.lock();
+
+            // Remove the entries of finished responses before the list has to grow.
             if responses.len() == responses.capacity() {
                 responses.retain(|(response, _)| response.strong_count() > 0);
             }
@@ -115,6 +121,7 @@ impl ConnectionBudget {
             ready!(timer.as_mut().poll(cx));
             *review_timer = None;
 
+            // Review the progress of each response, and forget the responses that have finished.
             let now = Instant::now();
             let mut is_stalled = false;
             let mut responses = self.monitored_responses.lock();
@@ -129,6 +136,7 @@ impl ConnectionBudget {
             self.has_monitored_responses
                 .store(!responses.is_empty(), Relaxed);
 
+            // A stalled peer is tolerated as long as nobody else needs its memory.
             if is_stalled && self.memory.responses.is_exhausted() {
                 self.memory.responses.count_eviction();
                 return Poll::Ready(());
@@ -168,6 +176,8 @@ impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for AccountedBody<B
     type Data = Bytes;
     type Error = Infallible;
 
+    /// Returns the next slice of the response. A tracked response is taken from `body` one chunk at
+    /// a time, and each chunk is handed to HTTP/2 in slices of at most [`SLICE_BYTES`].
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -181,10 +191,12 @@ impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for AccountedBody<B
         };
 
         if tracker.chunk_remainder.is_empty() {
-            // A chunk cannot wait for its memory: its size is known only once it exists, because
-            // messages are decompressed for it. So pause while the pool is overdrawn.
+            // Take the next chunk. Its memory cannot be reserved in advance, because its size is
+            // known only after its messages have been decompressed. Instead, pause while the pool
+            // is overdrawn, and charge the chunk to the pool afterwards.
             while tracker.pool.is_overdrawn() {
-                // The peer is not to blame for this pause.
+                // The peer is not to blame for this pause, so credit it with enough progress that
+                // it does not count as stalled.
                 tracker
                     .sent_bytes
                     .store(memory::MIN_PROGRESS_BYTES, Relaxed);
@@ -198,6 +210,9 @@ impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for AccountedBody<B
             let Some(Ok(frame)) = ready!(Pin::new(body).poll_frame(cx)) else {
                 return Poll::Ready(None);
             };
+
+            // A small chunk is not counted. A larger one is counted until its last slice is
+            // dropped.
             tracker.chunk_remainder = match frame.into_data() {
                 Ok(bytes) if bytes.len() <= SMALL_BYTES => bytes,
                 Ok(bytes) => tracker.pool.charge(bytes.len()).attach(MonitoredChunk {
@@ -241,7 +256,7 @@ mod tests {
     }
 
     fn response(connection: &ConnectionBudget) -> AccountedBody<Full<Bytes>> {
-        connection.count(true, Full::new(vec![0; 4 * MIB].into()))
+        connection.account_for(true, Full::new(vec![0; 4 * MIB].into()))
     }
 
     async fn is_closed_within(connection: &ConnectionBudget, time: Duration) -> bool {

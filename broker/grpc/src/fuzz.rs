@@ -11,8 +11,8 @@ use crate::message::*;
 use crate::service::GrpcCallContext;
 use crate::wire;
 
-/// Parses `bytes` as a request. The first byte selects the method. The rest is used both as the
-/// message and as the value of the headers.
+/// Parses `bytes` as a request. The first byte selects the gRPC method. The remaining bytes are
+/// used twice: as the value of each header that the server parses, and as the request message.
 pub fn request(bytes: &[u8]) {
     let Some((method, bytes)) = bytes.split_first() else {
         return;
@@ -33,19 +33,19 @@ pub fn request(bytes: &[u8]) {
     }
 
     match method % 13 {
-        0 => message::<QueryRouteRequest>(bytes),
-        1 => message::<QueryAssignmentRequest>(bytes),
-        2 => message::<SendMessageRequest>(bytes),
-        3 => message::<ReceiveMessageRequest>(bytes),
-        4 => message::<AckMessageRequest>(bytes),
-        5 => message::<ForwardMessageToDeadLetterQueueRequest>(bytes),
-        6 => message::<HeartbeatRequest>(bytes),
-        7 => message::<EndTransactionRequest>(bytes),
-        8 => message::<TelemetryCommand>(bytes),
-        9 => message::<NotifyClientTerminationRequest>(bytes),
-        10 => message::<ChangeInvisibleDurationRequest>(bytes),
-        11 => message::<SyncLiteSubscriptionRequest>(bytes),
-        _ => message::<RecallMessageRequest>(bytes),
+        0 => check_round_trip::<QueryRouteRequest>(bytes),
+        1 => check_round_trip::<QueryAssignmentRequest>(bytes),
+        2 => check_round_trip::<SendMessageRequest>(bytes),
+        3 => check_round_trip::<ReceiveMessageRequest>(bytes),
+        4 => check_round_trip::<AckMessageRequest>(bytes),
+        5 => check_round_trip::<ForwardMessageToDeadLetterQueueRequest>(bytes),
+        6 => check_round_trip::<HeartbeatRequest>(bytes),
+        7 => check_round_trip::<EndTransactionRequest>(bytes),
+        8 => check_round_trip::<TelemetryCommand>(bytes),
+        9 => check_round_trip::<NotifyClientTerminationRequest>(bytes),
+        10 => check_round_trip::<ChangeInvisibleDurationRequest>(bytes),
+        11 => check_round_trip::<SyncLiteSubscriptionRequest>(bytes),
+        _ => check_round_trip::<RecallMessageRequest>(bytes),
     }
 }
 
@@ -58,7 +58,7 @@ pub fn framing(bytes: &[u8]) {
         let mut messages = Vec::new();
         for part in bytes.chunks(part_bytes) {
             buffer.extend_from_slice(part);
-            while let Some(message) = wire::take(&mut buffer, LIMIT)? {
+            while let Some(message) = wire::take_message(&mut buffer, LIMIT)? {
                 assert!(message.len() <= LIMIT);
                 messages.push(message);
             }
@@ -69,7 +69,7 @@ pub fn framing(bytes: &[u8]) {
 }
 
 /// Checks that a message that can be decoded survives a round trip through its encoding.
-fn message<M: Message + Default>(bytes: &[u8]) {
+fn check_round_trip<M: Message + Default>(bytes: &[u8]) {
     if let Ok(decoded) = M::decode(bytes) {
         let encoded = decoded.encode_to_vec();
         let reencoded = M::decode(&encoded[..]).map(|message| message.encode_to_vec());

@@ -59,8 +59,9 @@ pub struct GrpcServerLimits {
 
 /// Serves connections until `stop` is cancelled.
 ///
-/// `accept` may wrap a new connection in TLS, or reject it by returning `None`. It gets the peer's
-/// address, and returns the stream together with the client's address.
+/// `accept` prepares each new connection, for example by wrapping it in TLS. It gets the socket and
+/// the address of its direct peer. It returns the stream to serve and the address of the actual
+/// client, which differs if the peer is a proxy, or `None` to reject the connection.
 pub async fn serve<S, A, F, IO>(
     listener: TcpListener,
     accept: A,
@@ -77,6 +78,8 @@ pub async fn serve<S, A, F, IO>(
     let shutdown = ShutdownSignal::default();
 
     loop {
+        // If the previous iteration replaced a connection, let that connection close its socket
+        // before another one is accepted.
         connections.let_replaced_close().await;
         let accepted = tokio::select! {
             () = stop.cancelled() => break,
@@ -92,6 +95,7 @@ pub async fn serve<S, A, F, IO>(
             }
         };
 
+        // At the connection limit, this replaces a connection that has not authenticated.
         let slot = match connections.make_room() {
             Ok(slot) => slot,
             Err(limit) => {
@@ -107,7 +111,8 @@ pub async fn serve<S, A, F, IO>(
             limits.max_request_bytes,
         ));
 
-        // A connection that has made an authenticated call is never replaced by a new one.
+        // `make_room` never replaces an identified connection, that is, one that has made an
+        // authenticated call.
         let weak_budget = Arc::downgrade(&budget);
         let is_identified = move || {
             weak_budget
@@ -115,16 +120,18 @@ pub async fn serve<S, A, F, IO>(
                 .is_some_and(|budget| budget.is_authenticated.load(Ordering::Relaxed))
         };
 
+        // The connection's task completes the handshake, and then serves the connection. It
+        // occupies `slot` until it ends.
         let service = Arc::clone(&service);
         let shutdown = shutdown.clone();
         let max_requests = limits.max_requests_per_connection;
         let task = async move {
             let _slot = slot;
-            let outcome = tokio::select! {
+            let handshake_result = tokio::select! {
                 () = shutdown.token.cancelled() => return,
-                outcome = tokio::time::timeout(KEEP_ALIVE, handshake) => outcome,
+                handshake_result = tokio::time::timeout(KEEP_ALIVE, handshake) => handshake_result,
             };
-            if let Ok(Some((stream, client))) = outcome {
+            if let Ok(Some((stream, client))) = handshake_result {
                 serve_connection(stream, client, max_requests, budget, service, shutdown).await;
             }
         };
@@ -160,7 +167,11 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for InlineExecutor {
     }
 }
 
-/// Serves one HTTP/2 connection and its calls, until it closes or stalls.
+/// Serves one HTTP/2 connection and its calls, until it closes, or until its peer stops reading
+/// responses whose memory others need.
+///
+/// The calls are not spawned. Hyper puts each new call into `new_calls`, and this task polls the
+/// calls together with the connection.
 async fn serve_connection<
     S: MessagingService,
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -182,7 +193,7 @@ async fn serve_connection<
             let response = handle_call(service, peer, &budget, request)
                 .await
                 .unwrap_or_else(|failure| GrpcResponseBody::failed(&failure));
-            Ok::<_, Infallible>(response.map(|body| budget.count(body.may_be_long(), body)))
+            Ok::<_, Infallible>(response.map(|body| budget.account_for(body.may_be_long(), body)))
         }
     });
 
@@ -199,21 +210,25 @@ async fn serve_connection<
     let connection = builder.serve_connection(TokioIo::new(stream), handler);
     tokio::pin!(connection);
 
-    let stopped = shutdown.token.cancelled();
-    tokio::pin!(stopped);
+    let shutdown_requested = shutdown.token.cancelled();
+    tokio::pin!(shutdown_requested);
     let mut has_polled_token = false;
-    let mut is_stopped = false;
+    let mut is_shutting_down = false;
     let mut calls = FuturesUnordered::new();
     let mut review_timer = None;
     let driver = std::future::poll_fn(|cx| {
+        // On shutdown, accept no new calls, but let the running ones finish. The token is polled
+        // once to register the waker, and after that only when the cheaper flag is set.
         let should_poll_token = !has_polled_token || shutdown.is_triggered.load(Ordering::Acquire);
         has_polled_token = true;
-        if should_poll_token && !is_stopped && stopped.as_mut().poll(cx).is_ready() {
-            is_stopped = true;
+        if should_poll_token && !is_shutting_down && shutdown_requested.as_mut().poll(cx).is_ready()
+        {
+            is_shutting_down = true;
             connection.as_mut().graceful_shutdown();
         }
 
-        // Poll the waiting calls before the connection, so that it finds their responses.
+        // Poll the running calls first, so that the connection can send their responses in this
+        // same poll.
         while let Poll::Ready(Some(())) = calls.poll_next_unpin(cx) {}
         let connection_poll = connection.as_mut().poll(cx);
 
@@ -241,7 +256,11 @@ async fn refuse(
     mut messages: GrpcRequestStream,
     GrpcAuthenticationError { status, delay }: GrpcAuthenticationError,
 ) -> Result<wire::GrpcHttpResponse, GrpcError> {
-    // Unread data would take up the connection's window during the delay.
+    // In both cases below, discard the request's data, because unread data would take up the
+    // connection's window during the delay.
+    //
+    // A telemetry request does not end, so it is discarded only until the delay is over. The
+    // `pending` future enforces the full delay even if the client ends its request early.
     if method == "Telemetry" {
         if !delay.is_zero() {
             let discarding = async {
@@ -260,7 +279,8 @@ async fn refuse(
     Ok(GrpcResponseBody::status(status))
 }
 
-/// Serves one call.
+/// Serves one call: authenticates the caller, reads the request, and passes it to the method of
+/// `service` that the path names.
 async fn handle_call<S: MessagingService>(
     service: Arc<S>,
     peer: Arc<SocketAddr>,
@@ -276,18 +296,24 @@ async fn handle_call<S: MessagingService>(
         _ => MAX_OTHER_REQUEST_BYTES,
     };
 
-    // The stream holds the memory reservation of its message until the call ends.
+    // Once `messages` has read the request, it holds the request's memory reservation until it is
+    // dropped, which is usually at the end of the call.
     let mut messages = GrpcRequestStream::new(body, Arc::clone(budget), max_bytes);
 
     let caller = match service.authenticate(GrpcCallContext::new(head.headers, peer)) {
         Ok(caller) => caller,
-        Err(rejection) => return Box::pin(refuse(method, messages, rejection)).await,
+        Err(authentication_error) => {
+            return Box::pin(refuse(method, messages, authentication_error)).await;
+        }
     };
     budget.is_authenticated.store(true, Ordering::Relaxed);
 
-    /// Dispatches on the method. Takes one row for each method that has a single response. All
-    /// futures except that of `SendMessage`, the most frequent method, are boxed, because every
-    /// call allocates and moves as much state as the largest future has.
+    /// Dispatches on the method. Each row maps a gRPC method with a single response to the function
+    /// of `service` that serves it.
+    ///
+    /// Every call allocates and moves as much state as the largest future in this `match` has. To
+    /// keep that small, all futures are boxed except that of `SendMessage`, the most frequent
+    /// method.
     macro_rules! serve {
         ($($name:literal $method:ident,)*) => {
             match method {

@@ -23,7 +23,9 @@ pub struct GrpcCallContext {
 }
 
 impl GrpcCallContext {
-    /// The connection's task keeps `peer` for as long as it runs.
+    /// Creates the context of a call. The connection's task keeps a reference to `peer` for as long
+    /// as it runs, so [`WeakGrpcConnection`] can tell from that `Arc` whether the connection is
+    /// open.
     pub(crate) fn new(headers: HeaderMap, peer: Arc<SocketAddr>) -> Self {
         Self { headers, peer }
     }
@@ -62,7 +64,7 @@ impl GrpcCallContext {
         self.text("x-mq-client-version")
     }
 
-    /// The client's address. An IPv4 client has an IPv4 address, also on a dual-stack socket.
+    /// The client's address. An IPv4 client has an IPv4 address, even on a dual-stack socket.
     pub fn peer(&self) -> SocketAddr {
         SocketAddr::new(self.peer.ip().to_canonical(), self.peer.port())
     }
@@ -85,7 +87,8 @@ impl GrpcCallContext {
         credential.split('/').next().unwrap_or_default()
     }
 
-    /// Returns the signed text and the client's signature, an HMAC-SHA1 with the account's secret.
+    /// Returns the signed text, which is the `x-mq-date-time` header, and the client's signature of
+    /// that text, an HMAC-SHA1 with the account's secret.
     pub fn signature(&self) -> (&str, Vec<u8>) {
         let signature = decode_hex(self.authorization("Signature"));
         (self.text("x-mq-date-time"), signature.unwrap_or_default())
@@ -168,7 +171,8 @@ pub trait MessagingService: Send + Sync + 'static {
     /// The authenticated sender of a call.
     type Caller: Send;
 
-    /// Checks who makes a call, before its request is kept in memory.
+    /// Authenticates the sender of a call. The server calls this before it reads the request into
+    /// memory.
     fn authenticate(&self, call: GrpcCallContext) -> Result<Self::Caller, GrpcAuthenticationError>;
     fn query_route(&self, from: Self::Caller, request: QueryRouteRequest) -> impl Future<Output = QueryRouteResponse> + Send;
     fn query_assignment(&self, from: Self::Caller, request: QueryAssignmentRequest) -> impl Future<Output = QueryAssignmentResponse> + Send;

@@ -24,12 +24,13 @@ pub type TelemetryCommandStream =
     Pin<Box<dyn Stream<Item = Result<TelemetryCommand, GrpcError>> + Send>>;
 
 /// Length of a message's prefix: the compression flag and the message length.
-const PREFIX: usize = 5;
+const PREFIX_BYTES: usize = 5;
 /// Target size of a response chunk. Further messages are encoded only after the chunk has been
 /// handed to HTTP/2.
-const CHUNK: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 
-/// Why a call has failed as a whole. Most errors are in responses instead, see [`crate::code`].
+/// Why a call has failed as a whole, with a gRPC status other than OK. Most errors are instead
+/// reported inside the response message, see [`crate::code`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GrpcError {
     /// A gRPC status code.
@@ -60,7 +61,7 @@ impl GrpcError {
     }
 
     /// Adds `grpc-status` and the percent-encoded `grpc-message` to `headers`.
-    fn write(&self, headers: &mut HeaderMap) {
+    fn write_to(&self, headers: &mut HeaderMap) {
         headers.insert("grpc-status", HeaderValue::from(u16::from(self.code)));
 
         let mut text = String::new();
@@ -106,9 +107,11 @@ impl GrpcRequestStream {
         self.memory = None;
 
         loop {
-            if let Some(message) = take(&mut self.buffer, self.max_message_bytes)? {
+            if let Some(message) = take_message(&mut self.buffer, self.max_message_bytes)? {
                 if self.memory.is_some() {
-                    // Copy the remainder, or the buffer would keep the message's allocation alive.
+                    // The decoded message shares the buffer's large allocation. Move the remaining
+                    // bytes to a new buffer, so that the allocation is freed together with the
+                    // message.
                     self.buffer = BytesMut::from(&self.buffer[..]);
                 }
                 return M::decode(message)
@@ -116,17 +119,19 @@ impl GrpcRequestStream {
                     .map_err(|error| GrpcError::internal(error.to_string()));
             }
 
-            if let Some([_, length @ ..]) = self.buffer.first_chunk::<PREFIX>() {
-                let length = PREFIX + u32::from_be_bytes(*length) as usize;
-                Box::pin(self.read_message(length)).await?;
-            } else if !self.read().await? {
+            // The next message is incomplete. If its prefix has arrived, its length is known, so
+            // read all of it. Otherwise read one more frame.
+            if let Some([_, length @ ..]) = self.buffer.first_chunk::<PREFIX_BYTES>() {
+                let length = PREFIX_BYTES + u32::from_be_bytes(*length) as usize;
+                Box::pin(self.read_rest_of_message(length)).await?;
+            } else if !self.read_frame().await? {
                 return Ok(None);
             }
         }
     }
 
     /// Appends a frame to the buffer. Returns false at the end of the request.
-    async fn read(&mut self) -> Result<bool, GrpcError> {
+    async fn read_frame(&mut self) -> Result<bool, GrpcError> {
         match self.body.frame().await {
             Some(Ok(frame)) => {
                 if let Some(data) = frame.data_ref() {
@@ -141,8 +146,11 @@ impl GrpcRequestStream {
     }
 
     /// Reserves memory for a partly received message, and reads until the buffer has `length`
-    /// bytes.
-    async fn read_message(&mut self, length: usize) -> Result<(), GrpcError> {
+    /// bytes, which include the prefix.
+    ///
+    /// Fails if the call cannot wait for memory, or if the sender stalls while others need the
+    /// memory.
+    async fn read_rest_of_message(&mut self, length: usize) -> Result<(), GrpcError> {
         let no_memory = || GrpcError::resource_exhausted("no memory for this request now");
         let Some(memory) = self.budget.reserve_request(length).await else {
             self.discard().await;
@@ -152,15 +160,16 @@ impl GrpcRequestStream {
 
         let mut progress = SlowPeerDetector::default();
         while self.buffer.len() < length {
+            // Wake up at least once per interval, so that a silent sender is noticed too.
             let previous_len = self.buffer.len();
-            if let Ok(read) = tokio::time::timeout(REVIEW_INTERVAL, self.read()).await {
+            if let Ok(read) = tokio::time::timeout(REVIEW_INTERVAL, self.read_frame()).await {
                 read?;
             }
             progress.transferred(self.buffer.len() - previous_len);
 
             // Evict a stalled sender only if others need its memory.
-            let is_waiting = self.buffer.len() < length;
-            if progress.is_stalled(is_waiting, tokio::time::Instant::now())
+            let is_incomplete = self.buffer.len() < length;
+            if progress.is_stalled(is_incomplete, tokio::time::Instant::now())
                 && memory.pool().is_exhausted()
             {
                 memory.pool().count_eviction();
@@ -172,8 +181,9 @@ impl GrpcRequestStream {
         Ok(())
     }
 
-    /// Reads the rest of the request and drops it. Some clients would mistake a response that
-    /// arrives before the end of their request for a connection failure.
+    /// Reads the rest of the request and drops it, but gives up after `max_request_bytes`. Call
+    /// this before an early response: some clients mistake a response that arrives before the end
+    /// of their request for a connection failure.
     pub(crate) async fn discard(&mut self) {
         let mut remaining_bytes = self.budget.max_request_bytes;
         while let Some(Ok(frame)) = self.body.frame().await
@@ -190,22 +200,26 @@ impl GrpcRequestStream {
             .await?
             .ok_or_else(|| GrpcError::internal("the request has no message"))?;
 
-        // Wait for the end of the request. A call that holds reserved memory may not wait forever.
+        // Wait for the end of the request. Any byte that arrives before it belongs to a second
+        // message. If the call holds reserved memory, the wait has a deadline, so that a client
+        // cannot hold that memory forever.
         let deadline = self
             .memory
             .is_some()
             .then(|| tokio::time::Instant::now() + STALL_TIMEOUT);
         while self.buffer.is_empty() {
             let has_more = if let Some(deadline) = deadline {
-                let read = Box::pin(tokio::time::timeout_at(deadline, self.read())).await;
-                read.map_err(|_| {
+                let timed_read =
+                    Box::pin(tokio::time::timeout_at(deadline, self.read_frame())).await;
+                timed_read.map_err(|_| {
                     GrpcError::internal("the request does not end behind its message")
                 })?
             } else {
-                self.read().await
+                self.read_frame().await
             };
             if !has_more? {
-                // The buffer would keep the message's allocation while the call waits.
+                // The empty buffer still shares the message's allocation, and would keep it alive
+                // until the call ends. Replace the buffer.
                 self.buffer = BytesMut::new();
                 return Ok(message);
             }
@@ -216,8 +230,11 @@ impl GrpcRequestStream {
 }
 
 /// Removes the first message from `buffer` and returns it. Returns `None` if it is incomplete.
-pub(crate) fn take(buffer: &mut BytesMut, max_bytes: usize) -> Result<Option<Bytes>, GrpcError> {
-    let Some([compressed, length @ ..]) = buffer.first_chunk::<PREFIX>() else {
+pub(crate) fn take_message(
+    buffer: &mut BytesMut,
+    max_bytes: usize,
+) -> Result<Option<Bytes>, GrpcError> {
+    let Some([compressed, length @ ..]) = buffer.first_chunk::<PREFIX_BYTES>() else {
         return Ok(None);
     };
     if *compressed != 0 {
@@ -231,19 +248,19 @@ pub(crate) fn take(buffer: &mut BytesMut, max_bytes: usize) -> Result<Option<Byt
         return Err(GrpcError::resource_exhausted(text));
     }
 
-    if buffer.len() < PREFIX + length {
+    if buffer.len() < PREFIX_BYTES + length {
         return Ok(None);
     }
-    buffer.advance(PREFIX);
+    buffer.advance(PREFIX_BYTES);
     Ok(Some(buffer.split_to(length).freeze()))
 }
 
 /// Appends `message` to `out`, with its prefix.
-fn put(message: &impl Message, out: &mut BytesMut) {
+fn put_message(message: &impl Message, out: &mut BytesMut) {
     let length = message.encoded_len();
-    out.reserve(PREFIX + length);
+    out.reserve(PREFIX_BYTES + length);
     out.put_u8(0);
-    // No response is longer than one stored message.
+    // The length fits into a `u32`, because no response is longer than one stored message.
     out.put_u32(length as u32);
     message.encode_raw(out);
 }
@@ -258,25 +275,31 @@ pub type GrpcResponseChunkStream = Box<dyn Iterator<Item = GrpcResponseChunk> + 
 impl GrpcResponseChunk {
     /// Creates an empty chunk for a response that has about `bytes` bytes left to send.
     pub fn for_remaining(bytes: usize) -> Self {
-        Self(BytesMut::with_capacity(bytes.min(CHUNK + CHUNK / 8)))
+        Self(BytesMut::with_capacity(
+            bytes.min(CHUNK_BYTES + CHUNK_BYTES / 8),
+        ))
     }
 
     /// Appends a message.
     pub fn push(&mut self, message: &impl Message) {
-        put(message, &mut self.0);
+        put_message(message, &mut self.0);
     }
 
     /// Whether further messages belong in the next chunk.
     pub fn is_full(&self) -> bool {
-        self.0.len() >= CHUNK
+        self.0.len() >= CHUNK_BYTES
     }
 }
 
 /// The body of a response.
 pub(crate) enum GrpcResponseBody {
+    /// A response of one encoded message, or `None` once that message has been sent.
     Single(Option<Bytes>),
+    /// The response to `ReceiveMessage`.
     Chunks(GrpcResponseChunkStream),
+    /// The response to `Telemetry`.
     Commands(TelemetryCommandStream),
+    /// Nothing is left to send, not even trailers.
     Ended,
 }
 
@@ -285,7 +308,7 @@ pub(crate) type GrpcHttpResponse = hyper::Response<GrpcResponseBody>;
 impl GrpcResponseBody {
     pub(crate) fn single(message: &impl Message) -> GrpcHttpResponse {
         let mut bytes = BytesMut::new();
-        put(message, &mut bytes);
+        put_message(message, &mut bytes);
         Self::Single(Some(bytes.freeze())).response()
     }
 
@@ -306,7 +329,7 @@ impl GrpcResponseBody {
 
     pub(crate) fn failed(failure: &GrpcError) -> GrpcHttpResponse {
         let mut response = Self::Ended.response();
-        failure.write(response.headers_mut());
+        failure.write_to(response.headers_mut());
         response
     }
 
@@ -331,6 +354,7 @@ impl Body for GrpcResponseBody {
     type Data = Bytes;
     type Error = Infallible;
 
+    /// Returns the response's data frames, and then one frame of trailers with the gRPC status.
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -342,11 +366,11 @@ impl Body for GrpcResponseBody {
             Self::Commands(commands) => match ready!(commands.poll_next_unpin(cx)) {
                 Some(Ok(command)) => {
                     let mut part = BytesMut::new();
-                    put(&command, &mut part);
+                    put_message(&command, &mut part);
                     Some(part.freeze())
                 }
                 Some(Err(failure)) => {
-                    failure.write(&mut trailers);
+                    failure.write_to(&mut trailers);
                     None
                 }
                 None => None,
@@ -358,6 +382,8 @@ impl Body for GrpcResponseBody {
             Some(part) => Frame::data(part),
             None => {
                 *self = Self::Ended;
+
+                // Unless a failure was written to the trailers above, the status is 0, which is OK.
                 if trailers.is_empty() {
                     trailers.insert("grpc-status", HeaderValue::from_static("0"));
                 }
@@ -379,26 +405,26 @@ mod tests {
     #[test]
     fn a_message_is_taken_when_it_is_complete() {
         let mut written = BytesMut::new();
-        put(&Status::new(7, "text"), &mut written);
+        put_message(&Status::new(7, "text"), &mut written);
         let mut buffer = BytesMut::new();
-        let most = written.len() - PREFIX;
+        let most = written.len() - PREFIX_BYTES;
         for byte in &written {
-            assert_eq!(take(&mut buffer, most), Ok(None));
+            assert_eq!(take_message(&mut buffer, most), Ok(None));
             buffer.put_u8(*byte);
         }
         buffer.put_u8(1);
-        let message = take(&mut buffer, most).unwrap().unwrap();
+        let message = take_message(&mut buffer, most).unwrap().unwrap();
         assert_eq!(Status::decode(message), Ok(Status::new(7, "text")));
-        assert_eq!(take(&mut buffer, most), Ok(None));
+        assert_eq!(take_message(&mut buffer, most), Ok(None));
         buffer.put_u32(0);
-        assert_eq!(take(&mut buffer, most).unwrap_err().code, 12);
-        assert_eq!(take(&mut written, most - 1).unwrap_err().code, 8);
+        assert_eq!(take_message(&mut buffer, most).unwrap_err().code, 12);
+        assert_eq!(take_message(&mut written, most - 1).unwrap_err().code, 8);
     }
 
     #[test]
     fn any_error_message_is_encoded_as_a_valid_header() {
         let mut headers = HeaderMap::new();
-        GrpcError::internal("100 % \u{e9}\n").write(&mut headers);
+        GrpcError::internal("100 % \u{e9}\n").write_to(&mut headers);
         assert_eq!(headers["grpc-status"], "13");
         assert_eq!(headers["grpc-message"], "100 %25 %C3%A9%0A");
     }

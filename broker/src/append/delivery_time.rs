@@ -30,7 +30,8 @@ impl DeliveryTimeLimits {
     }
 }
 
-/// The time is not a number or too late, or the message that should be recalled is already due.
+/// The delivery time is not a number or is too far in the future, or a recall refers to a message
+/// that is already due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct IllegalDeliveryTime;
 
@@ -41,11 +42,13 @@ pub(crate) fn delivery_slot_ms(
     now: i64,
     limits: &DeliveryTimeLimits,
 ) -> Result<Option<i64>, IllegalDeliveryTime> {
-    // A client is resending a delivered message with all its properties.
+    // A message that already has a slot has waited before: a client is resending a delivered
+    // message with all its properties. Do not delay it again.
     if find_property(properties, TIMER_OUT_MS).is_some() {
         return Ok(None);
     }
 
+    // The first timer property that is present gives either a delay or an absolute time.
     let timer_property = TIMER_PROPERTIES
         .iter()
         .find_map(|name| Some((*name, find_property(properties, name)?)));
@@ -62,6 +65,8 @@ pub(crate) fn delivery_slot_ms(
         _ => value,
     };
 
+    // A message that is already due is delivered at once. But if it is a recall marker, which has
+    // `TIMER_DEL_UNIQKEY`, it comes too late to recall its target.
     if deliver_at <= now {
         return match find_property(properties, TIMER_DEL_UNIQKEY) {
             Some(_) => Err(IllegalDeliveryTime),
@@ -75,7 +80,7 @@ pub(crate) fn delivery_slot_ms(
 }
 
 /// Adds the properties that say when, and to which topic and queue, a timer message is delivered.
-pub(crate) fn set_target(properties: &mut Vec<u8>, topic: &str, queue_id: i32, slot_ms: i64) {
+pub(crate) fn set_timer_target(properties: &mut Vec<u8>, topic: &str, queue_id: i32, slot_ms: i64) {
     set_property(properties, TIMER_OUT_MS, slot_ms.to_string().as_bytes());
     set_property(properties, "REAL_TOPIC", topic.as_bytes());
     set_property(properties, "REAL_QID", queue_id.to_string().as_bytes());
@@ -104,8 +109,10 @@ impl RecallHandle {
         ))
     }
 
+    /// Decodes a handle, which is `v1 <topic> <broker name> <delivery time> <unique
+    /// key>` in Base64. Returns `None` if it is malformed.
     pub(crate) fn decode(handle: &str) -> Option<Self> {
-        // Like Java's decoder, it accepts handles without padding.
+        // Like Java's decoder, accept a handle without padding.
         let engine = base64::engine::GeneralPurpose::new(
             &base64::alphabet::URL_SAFE,
             base64::engine::GeneralPurposeConfig::new()

@@ -26,8 +26,8 @@ const MAX_READS: usize = 64;
 /// written.
 const MAX_BYTES: usize = 128 * 1024;
 
-/// Sends the responses to sends right after a log write. A response is queued instead if the log
-/// has not reached its position at the required ack level yet.
+/// Responds to send requests right after a log write. If the log has not yet reached the end of a
+/// request's message at the required ack level, the response is queued instead.
 pub struct SendAckWriter<'a> {
     broker: &'a BrokerState,
     watermarks: CommitLogWatermarks,
@@ -48,7 +48,8 @@ impl<'a> SendAckWriter<'a> {
         }
     }
 
-    /// Appends to `out` the responses for this connection that can be sent now.
+    /// Appends to `out` each of a connection's `responses` that can be sent now, and queues the
+    /// others in the broker's table of pending acks.
     pub fn write_acks(
         &mut self,
         connection: &Arc<Connection>,
@@ -60,6 +61,8 @@ impl<'a> SendAckWriter<'a> {
         let encoder = broker.pending_send_acks.encoder();
 
         for PendingSendAck { level, ack } in responses {
+            // If the log has reached the message, respond now. Otherwise queue the response; `wait`
+            // hands it back if the log has reached the message in the meantime.
             let reached_offset = level.reached(&self.watermarks, self.replicated_phy_offset);
             let ready_ack = if reached_offset >= ack.end_phy_offset {
                 Some(broker.pending_send_acks.check_epoch(level, ack))
@@ -83,8 +86,9 @@ impl<'a> SendAckWriter<'a> {
 
     /// Finishes a round of responses.
     ///
-    /// If the store failed after the watermarks were read, nobody would send the responses that
-    /// were just queued, so they are failed with the store's error here.
+    /// If the store has failed since the watermarks were read, the log no longer advances, and the
+    /// responses that were just queued would wait forever. In that case, this fails them with the
+    /// store's error.
     pub fn end(self) {
         if self.has_queued_acks
             && let Some(reason) = self.broker.store.poisoned()
@@ -111,7 +115,8 @@ struct GroupCommitBatches {
 
 #[derive(Default)]
 struct GroupCommitBatch {
-    /// The connections of the responses, each with the number of its responses.
+    /// The connections that `acks` belong to, in the same order, each with the number of its
+    /// consecutive entries in `acks`.
     ack_counts_by_connection: Vec<(Arc<Connection>, usize)>,
     acks: Vec<PendingSendAck>,
     /// The tasks that wait in [`GroupCommit::write`].
@@ -158,8 +163,8 @@ impl GroupCommit {
         }
     }
 
-    /// Requests that the caller's appended records are written with the next batch. The request
-    /// stands even if this future is cancelled after its first poll.
+    /// Asks for the records that the caller has appended to be written with the next batch. Once
+    /// this future has been polled, the records are written even if it is cancelled.
     ///
     /// This may return before the write. Only [`DurabilityRequirement::wait`] confirms it.
     pub(crate) async fn write(self: &Arc<Self>) {
@@ -200,7 +205,7 @@ impl GroupCommit {
         });
     }
 
-    /// Writes the open batch and sends its responses. Another thread may still be sending the
+    /// Commits the open batch, unless it is empty. Another thread may still be sending the
     /// responses of the previous batch.
     fn commit(&self) {
         let mut batches = self.batches.lock();
@@ -225,12 +230,16 @@ impl GroupCommitBatch {
     fn commit(&mut self, broker: &BrokerState) {
         self.socket_read_count = 0;
         self.request_bytes = 0;
+
+        // Write all appended records, including those of the waiting tasks.
         broker.store.drive();
         self.wakers.drain(..).for_each(Waker::wake);
         if self.acks.is_empty() {
             return;
         }
 
+        // `acks` is grouped by connection, so each connection takes its `count` responses from the
+        // front and gets them in one write.
         let mut ack_writer = SendAckWriter::new(broker);
         let mut acks = self.acks.drain(..);
         for (connection, count) in self.ack_counts_by_connection.drain(..) {
@@ -275,8 +284,9 @@ impl DurabilityRequirement {
         }
     }
 
-    /// Waits until the requirement is met, for a request that runs in a task and has no remoting
-    /// connection. Meanwhile `bytes` are counted as in flight. Timeouts start at `received_at`.
+    /// Waits until the requirement is met. This is for a request that runs in a task and has no
+    /// remoting connection. During the wait, `bytes` are counted as in flight. Timeouts are
+    /// measured from `received_at`.
     ///
     /// # Errors
     ///
@@ -295,6 +305,8 @@ impl DurabilityRequirement {
         } = self;
         let reached = || broker.reached(level);
 
+        // Return at once if the log has reached the position. The epoch must be unchanged too: a
+        // new epoch means that the records may have been truncated.
         if reached() >= end_phy_offset && broker.pending_send_acks.epoch() == ack_epoch {
             broker
                 .node
@@ -304,6 +316,8 @@ impl DurabilityRequirement {
             return Ok(());
         }
 
+        // Otherwise, wait in the same table as remoting sends, with a notifier in place of a
+        // connection.
         let notifier = Arc::new(DurabilityWaiter::default());
         let ack = SendAck::with_notifier(
             Arc::clone(&notifier),
@@ -311,6 +325,9 @@ impl DurabilityRequirement {
             bytes,
             received_at,
         );
+
+        // The writer encodes nothing here. It is used only for `end`, which fails the queued ack if
+        // the store has failed.
         let mut ack_writer = SendAckWriter::new(broker);
         match broker.pending_send_acks.wait_detached(level, ack, reached) {
             Some(ready_ack) => notifier.complete(ready_ack.response_code, None),

@@ -84,7 +84,7 @@ impl<'a> HalfMessage<'a> {
         }
 
         let mut half = Self::of(record)?;
-        // A copy comes after its original.
+        // A copy is stored after its original, so the original's offset cannot be the larger one.
         half.offset.original_queue_offset = half
             .offset
             .original_queue_offset
@@ -140,8 +140,9 @@ impl<'a> HalfMessage<'a> {
         }
     }
 
-    /// The properties of the next copy in the half queue. They contain the offset of the original
-    /// half message, so that a response for any copy finishes the transaction.
+    /// Returns the properties for the next copy of this message in the half queue. They contain the
+    /// offset of the original half message, so that the producer's decision about any copy finishes
+    /// the transaction. With `check_times`, the number of checks is updated too.
     pub(crate) fn copied_properties(&self, check_times: Option<i32>) -> Vec<u8> {
         let mut properties = self.record.properties.to_vec();
         set_property(
@@ -168,18 +169,23 @@ impl<'a> HalfMessage<'a> {
     }
 
     /// Decides what to do with this half message in a round of checks.
+    ///
+    /// The producer is asked only after a waiting period: the message's immunity time if it has
+    /// one, and otherwise the transaction timeout, which applies only to the first check.
     pub(crate) fn examine(&self, round: &TransactionCheckParams) -> TransactionCheckAction {
         let record = &self.record;
         let check_count = self.check_times();
-        // Use the store timestamp, because the producer's clock may be wrong.
+        // Give up on a message that was checked too often or is too old. Its age is measured from
+        // the store timestamp, because the producer's clock may be wrong.
         let is_too_old =
             record.store_timestamp < round.now_ms.saturating_sub(round.file_reserved_ms);
         if check_count >= round.max_check_times || is_too_old {
             return TransactionCheckAction::GiveUp;
         }
 
-        // For the original message, use the time at which the broker stored it. A copy keeps only
-        // the producer's time.
+        // The waiting period starts when the broker stored the original message. A copy has a later
+        // store timestamp of its own, so for a copy use the producer's timestamp as an
+        // approximation.
         let start_ms = match self.check_times {
             None if self.offset.queue_offset == self.offset.original_queue_offset => {
                 record.store_timestamp
@@ -187,8 +193,10 @@ impl<'a> HalfMessage<'a> {
             _ => record.born_timestamp.min(record.store_timestamp),
         };
 
-        // A start time far in the future means that the clock was set back. Do not wait then.
-        let is_within = |ms: i64| round.now_ms.saturating_sub(start_ms).saturating_abs() < ms;
+        // Whether a waiting period of `ms` is still running. If the start is more than `ms` in the
+        // future, the clock was set back, and the period counts as over.
+        let is_period_running =
+            |ms: i64| round.now_ms.saturating_sub(start_ms).saturating_abs() < ms;
         let immunity_ms = record
             .property(property::CHECK_IMMUNITY_TIME_IN_SECONDS)
             .and_then(|seconds| std::str::from_utf8(seconds).ok()?.trim().parse().ok())
@@ -196,10 +204,10 @@ impl<'a> HalfMessage<'a> {
             .map(|seconds| seconds.saturating_mul(1_000));
 
         match immunity_ms {
-            Some(immunity) if is_within(immunity) => {
+            Some(immunity) if is_period_running(immunity) => {
                 TransactionCheckAction::Wait(start_ms.saturating_add(immunity))
             }
-            None if check_count == 0 && is_within(round.transaction_timeout_ms) => {
+            None if check_count == 0 && is_period_running(round.transaction_timeout_ms) => {
                 TransactionCheckAction::EndRound
             }
             _ => TransactionCheckAction::Check(check_count.saturating_add(1)),
@@ -234,8 +242,9 @@ pub(crate) enum TransactionCheckAction {
     Check(i32),
 }
 
-/// The properties of an op message. If the half message was only copied, they also contain the
-/// number of checks, which upstream ignores.
+/// Returns the properties of an op message. If the half message was only moved to a copy, and its
+/// transaction is still open, they also contain the number of checks. That property is how
+/// [`op_states`] tells a move from a finished transaction; upstream ignores it.
 pub(crate) fn op_properties(half_state: HalfMessageState, check_times: i32) -> Vec<u8> {
     let mut properties = Vec::new();
     push_property(&mut properties, property::TAGS, REMOVE_TAG.as_bytes());
@@ -250,8 +259,9 @@ pub(crate) fn op_properties(half_state: HalfMessageState, check_times: i32) -> V
     properties
 }
 
-/// The half messages that an op message refers to, and their states. The op messages of 4.9 contain
-/// one offset; those of 5.x contain several, each followed by a comma.
+/// Returns the queue offsets of the half messages that an op message refers to, each with its
+/// state. The offsets are in the body: RocketMQ 4.9 writes one, and 5.x writes several, each
+/// followed by a comma.
 pub(crate) fn op_states<'a>(
     record: &MessageRecordView<'a>,
 ) -> impl Iterator<Item = (i64, HalfMessageState)> + use<'a> {

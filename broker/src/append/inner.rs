@@ -14,7 +14,7 @@ use store::{
     TagsCode,
 };
 
-use super::delivery_time::{DeliveryTimeLimits, delivery_slot_ms, set_target};
+use super::delivery_time::{DeliveryTimeLimits, delivery_slot_ms, set_timer_target};
 use super::properties::{scan, tags_code};
 
 /// A message that the broker stores itself, with all its properties.
@@ -105,11 +105,13 @@ pub(crate) fn put_message(
     }
 }
 
-/// Appends either all messages or none. The caller must then write the log.
+/// Appends messages that the broker has produced, either all or none. The caller must then write
+/// the log.
 pub(crate) fn append_inner(
     broker: &BrokerState,
     messages: &[BrokerProducedMessage<'_>],
 ) -> Result<AppendResult, PutError> {
+    // Place all messages first, because each `PutMessage` borrows from its placement.
     let mut placements: SmallVec<[MessagePlacement<'_>; 4]> = SmallVec::new();
     for message in messages {
         placements.push(place(broker, message)?);
@@ -157,6 +159,8 @@ fn place<'a>(
     let levels = broker.schedule.levels();
     let level = message.delay_level.min(levels.max());
 
+    // A message that has to wait gets properties that name its real topic and queue. The schedule
+    // topic has one queue for each delay level, starting with queue 0 for level 1.
     let (queue, tags_code) = if level > 0 {
         let properties = properties.to_mut();
         set_property(properties, "REAL_TOPIC", message.topic.name().as_bytes());
@@ -170,7 +174,7 @@ fn place<'a>(
         let queue = match timer_slot_of(broker, message, scanned.has_delivery_time)? {
             Some(slot_ms) => {
                 let name = message.topic.name();
-                set_target(properties.to_mut(), name, message.queue_id, slot_ms);
+                set_timer_target(properties.to_mut(), name, message.queue_id, slot_ms);
                 let timer_topic = system_topic(broker, TIMER_TOPIC)?;
                 Arc::clone(queue_of(broker, &timer_topic, 0)?)
             }
@@ -195,8 +199,8 @@ fn timer_slot_of(
     message: &BrokerProducedMessage<'_>,
     has_delivery_time: bool,
 ) -> Result<Option<i64>, PutError> {
-    // The broker's own copies of a half message do not wait. The message itself waits after its
-    // transaction is committed.
+    // A message to an internal topic, such as the broker's copy of a half message, never waits. A
+    // transactional message waits later, when its commit stores it in its real topic.
     let may_wait = broker.timers.settings().enabled && message.topic.accepts_client_sends;
     if !has_delivery_time || !may_wait {
         return Ok(None);
@@ -219,8 +223,8 @@ pub(crate) fn append(
 ) -> Result<AppendResult, PutError> {
     match store.append_with(priority, messages) {
         Err(PutError::Busy(_)) => {
-            // The buffer may be full of messages of this same socket read. Write them and try once
-            // more.
+            // The store's write buffer may be full of messages from the same socket read, which
+            // have not been written yet. Write them, and try once more.
             store.drive();
             store.append_with(priority, messages)
         }
@@ -235,10 +239,11 @@ pub(crate) fn system_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic
 }
 
 /// Returns a topic that the broker creates on demand, with one queue. Creating the topic blocks.
-pub(crate) fn own_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, PutError> {
+pub(crate) fn on_demand_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, PutError> {
     let topics = &broker.metadata.topics;
-    // Callers that ask for the lease topic may be unable to block. For that topic, a pop has
-    // already waited until its metadata record was logged.
+    // Return an existing topic at once, unless its creation may not be in the state log yet. The
+    // lease topic is always returned at once, because its callers may be unable to block. That is
+    // safe, because a pop request waits for the lease topic to be logged before it creates a lease.
     if let Some(topic) = topics.get(name)
         && (name == LEASE_TOPIC || !broker.state_log.has_unlogged_metadata())
     {

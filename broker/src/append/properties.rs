@@ -44,8 +44,9 @@ pub(crate) struct ScannedProperties {
 pub(crate) struct PropertyScanCache([(Option<NonZeroU32>, ScannedProperties); 4]);
 
 impl PropertyScanCache {
-    /// Like [`scan`], but returns the cached result if `layout` is known. See
-    /// `SendHeader::append_properties` for layouts.
+    /// Like [`scan`], but returns the cached result if `layout` has been scanned before. Messages
+    /// with the same layout have the same properties at the same positions; see
+    /// `SendHeader::append_properties`.
     pub(crate) fn scan(&mut self, layout: Option<NonZeroU32>, bytes: &[u8]) -> ScannedProperties {
         let Some(layout_id) = layout else {
             return scan(bytes);
@@ -66,7 +67,8 @@ impl PropertyScanCache {
     }
 }
 
-/// Finds the properties that the broker acts on, in one pass.
+/// Finds the properties that the broker acts on, in one pass over `bytes`, which is a sequence of
+/// `name \x01 value \x02` entries.
 ///
 /// The result for UNIQ_KEY, KEYS and TAGS must depend only on their positions and not on their
 /// values, because [`PropertyScanCache`] reuses it for other values.
@@ -75,14 +77,15 @@ pub(crate) fn scan(bytes: &[u8]) -> ScannedProperties {
     let mut name_start = 0;
 
     while name_start < bytes.len() {
-        // An entry ends at the next property separator. Its value may contain name-value
-        // separators.
+        // `next_separator` stops at both kinds of separator. The first one ends the name. The value
+        // may contain further name-value separators, so skip those to find the end of the entry.
         let name_end = next_separator(bytes, name_start);
         let mut entry_end = name_end;
         while bytes.get(entry_end) == Some(&NAME_VALUE_SEPARATOR) {
             entry_end = next_separator(bytes, entry_end + 1);
         }
 
+        // Ignore an entry that has no name-value separator.
         if name_end < entry_end {
             let value_range = name_end + 1..entry_end;
             let value = &bytes[value_range.clone()];
@@ -96,7 +99,8 @@ pub(crate) fn scan(bytes: &[u8]) -> ScannedProperties {
                         .unwrap_or_default()
                         .trim()
                         .parse();
-                    // Upstream drops a property without a value.
+                    // An empty value is not invalid, because upstream drops a property without a
+                    // value.
                     scanned.has_invalid_delay = level.is_err() && !value.is_empty();
                     scanned.delay_level = level.unwrap_or(0);
                 }
@@ -169,8 +173,9 @@ pub(crate) fn strip_broker_properties(properties: &mut Vec<u8>) -> Result<(), Re
     Ok(())
 }
 
-/// Whether a message with a delay level has already been delayed. The level does not tell, because
-/// consumers receive the message with its level still set.
+/// Whether a message with a delay level has already been delayed, which leaves it with a
+/// `REAL_TOPIC`. The delay level itself does not tell, because consumers receive the message with
+/// its level still set.
 pub(crate) fn has_waited(properties: &[u8]) -> bool {
     find_property(properties, property::REAL_TOPIC).is_some()
 }
@@ -181,8 +186,9 @@ pub(crate) fn was_half_message(properties: &[u8]) -> bool {
     has_waited(properties) || find_property(properties, property::TRANSACTION_ID).is_some()
 }
 
-/// The properties of a batch that its messages inherit, such as a trace context. Those that the
-/// broker acts on are left out: the id, keys and tags of a batch are not those of each message.
+/// Returns the properties of a batch that its messages inherit, such as a trace context. Properties
+/// that the broker acts on are left out, because the id, keys and tags of a batch are not those of
+/// each message.
 pub(crate) fn inheritable(batch: &[u8]) -> Vec<u8> {
     let mut kept = Vec::new();
     for entry in batch.split_inclusive(|byte| *byte == PROPERTY_SEPARATOR) {

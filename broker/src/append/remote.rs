@@ -55,18 +55,18 @@ fn writable_master(route: &TopicRouteData, queues: &QueueData) -> Option<EscapeD
 }
 
 /// Builds the request that sends `message` to `destination`. Messages from the same source queue go
-/// to the same queue there.
+/// to the same queue there. `default_group` is the producer group to use if the message names none.
 pub(crate) fn request(
     message: &EscapeMessage<'_>,
     destination: &EscapeDestination,
-    inner_group: &str,
+    default_group: &str,
     max_reconsume_times: Option<i32>,
 ) -> RemotingCommand {
     let record = &message.record;
     let group = record
         .property(property::PGROUP)
         .and_then(|group| std::str::from_utf8(group).ok())
-        .unwrap_or(inner_group);
+        .unwrap_or(default_group);
     let transaction_flag = if message.is_half_message {
         sys_flag::TRANSACTION_PREPARED
     } else {

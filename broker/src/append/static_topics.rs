@@ -28,7 +28,7 @@ pub(crate) fn physical_queue(
     if !is_logical(field) {
         return Ok(queue_id);
     }
-    // With this code, clients ask for a new route.
+    // `NOT_LEADER_FOR_QUEUE` makes the client ask for a new route.
     mapping.physical_id(queue_id).ok_or_else(|| {
         RequestError::new(
             response_code::NOT_LEADER_FOR_QUEUE,

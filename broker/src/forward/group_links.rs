@@ -13,11 +13,12 @@ use runtime::sync::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::{MasterLink, check_running, master_in, master_of, unavailable};
+use super::{MasterLink, check_may_forward, master_in, master_of, unavailable};
 use crate::request_error::RequestError;
 
-/// How often to try to reach a master. gRPC clients retry a send immediately and only twice, so the
-/// waits of all their tries together outlast an election.
+/// How many times to try to reach a master. A gRPC client retries a failed send immediately and
+/// only twice, so the broker does the waiting: the attempts for all three tries together outlast an
+/// election.
 const ATTEMPTS: u32 = 5;
 /// The pause after each attempt to reach a master.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -75,8 +76,8 @@ impl GroupLinks {
         group: &str,
     ) -> Result<Arc<MasterLink>, RequestError> {
         for _ in 0..ATTEMPTS {
-            check_running(broker, Instant::now())?;
-            if let Some(link) = self.current(broker, topic, group) {
+            check_may_forward(broker, Instant::now())?;
+            if let Some(link) = self.open_link(broker, topic, group) {
                 return Ok(link);
             }
 
@@ -95,8 +96,8 @@ impl GroupLinks {
         )))
     }
 
-    /// Returns the link to this address, which may not be connected yet. Concurrent calls get the
-    /// same link.
+    /// Returns the link to the master of `group` at `address`, and creates it if there is no usable
+    /// one. The link may not be connected yet. Concurrent calls get the same link.
     fn link_to(&self, broker: &BrokerState, group: &str, address: String) -> Arc<MasterLink> {
         let mut links = self.links.lock();
         let is_usable = |link: &Arc<MasterLink>| {
@@ -108,8 +109,12 @@ impl GroupLinks {
         let existing_link = links.remove(group).map(|(link, _)| link).filter(is_usable);
 
         let link = existing_link.unwrap_or_else(|| {
-            // With term 0, a former master at this address forwards the request to its successor.
+            // Use term 0, which is older than any real term, so that a former master at this
+            // address forwards the request to its successor.
             let new_link = |address| MasterLink::new(broker, group, 0, address);
+
+            // A client's new link needs a permit from the pool. Without one, the client uses the
+            // shared link. Links that belong to no client are not limited.
             let Some(pool) = &self.pool else {
                 return new_link(address);
             };
@@ -125,10 +130,12 @@ impl GroupLinks {
         link
     }
 
-    /// Returns the existing link to `group` if it is open, and checks it against the route now and
-    /// then. That check runs in the background, so that sends continue while the name servers are
-    /// down.
-    fn current(
+    /// Returns the existing link to `group` if it is open.
+    ///
+    /// Once per [`ROUTE_CHECK_INTERVAL`], this also starts a check that closes the link if the
+    /// route names another master. The check runs in the background, so that sends continue while
+    /// the name servers are down.
+    fn open_link(
         &self,
         broker: &Arc<BrokerState>,
         topic: &str,

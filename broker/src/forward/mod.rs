@@ -5,9 +5,9 @@
 //! client gets its own [`MasterLink`], which keeps the order of its requests and
 //! carries the master's requests back to it. A request is forwarded once and never retried.
 //!
-//! A oneway request is forwarded as a oneway request, because a master delays such a request in
-//! situations where it would reject others. A `FORWARDING_BARRIER` follows, whose response shows
-//! that the master has read the request.
+//! A oneway request is forwarded as a oneway request, because the master then delays it in
+//! situations where it would reject a request that has a response. A `FORWARDING_BARRIER` follows,
+//! whose response shows that the master has read the oneway request.
 //!
 //! A forwarded request names the term in which its receiver was master. The receiver forwards it
 //! again only if it knows a later term, so a request cannot loop.
@@ -62,19 +62,21 @@ const HOLD_GAP: Duration = Duration::from_millis(500);
 const HANDOVER_TIME: Duration = Duration::from_millis(500);
 /// A dledger leader gives up a transfer after this time, with the default election timeout.
 const MAX_TRANSFER_TIME: Duration = Duration::from_millis(1_500);
-/// How long the master has to respond. It waits at most 12 s itself, for a reply to a producer.
+/// How long the master has to respond. This exceeds the master's own longest wait, which is 12 s
+/// for the reply to a producer's request message.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the master has to respond to a pull or a pop, which may ask to wait for 120 s.
 const POLL_TIMEOUT: Duration = Duration::from_secs(130);
 /// Once the master has this many unread bytes of oneway requests, further ones wait. This amount
-/// fits into its socket buffer; TCP would close a link whose peer accepts nothing for a long time.
+/// fits into the master's socket buffer. With more, a master that reads nothing for a long time
+/// would make TCP close the link.
 const MAX_UNREAD_ONEWAY_BYTES: usize = 32 << 10;
 /// Stock clients refresh their routes every 30 s, so after this time none of them has the former
 /// master's address.
 const ROUTE_REFRESH: Duration = Duration::from_secs(35);
 /// A stopping broker keeps forwarding for at most this many times `shutdownDrainMs`: 32 s by
 /// default.
-const DRAINS_OF_FORWARDING: u32 = 16;
+const MAX_FORWARDING_DRAIN_PERIODS: u32 = 16;
 /// How often a stopping broker checks whether clients still use it.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -151,7 +153,7 @@ impl ClientForwarder {
         is_serving_master(broker) && self.master_connection.is_none()
     }
 
-    /// Decides whether to serve, hold, forward or reject a request.
+    /// Decides whether to serve, hold, forward or refuse a request.
     ///
     /// `sender_term` is the request's [`MASTER_TERM`], if it has been forwarded before.
     pub(crate) fn decide(
@@ -167,18 +169,22 @@ impl ClientForwarder {
         let is_copying_log =
             role.role == ReplicaRole::Slave && broker.metadata_sync.is_initial_copy();
 
-        // After a response from the master, a response from this slave's incomplete log would look
-        // like a step back.
+        // A slave normally serves these requests itself, but not during the initial copy of its
+        // log: the client may already have had a response from the master, and one from the
+        // incomplete log would look like a step back. Hold the request briefly, and then refuse it.
         if is_elected && is_copying_log && policy == ForwardPolicy::IfUndecided {
             return match self.hold_within(max_hold(broker) / 4, now) {
                 Some(delay) => ForwardDecision::Hold(delay),
                 None => ForwardDecision::Refuse(unavailable("this broker is catching up")),
             };
         }
-        if !policy.applies_to(&role, is_elected) || !can_name_clients(broker) {
+
+        if !policy.applies_to(&role, is_elected) || !can_act_for_clients(broker) {
             return ForwardDecision::Local;
         }
 
+        // Before anything else is served or forwarded, give up a link that leads to a former
+        // master.
         let master = forwarding_target(broker, &role, sender_term);
         if let Some(delay) = self.retire_outdated_link(broker, role.term, master, now) {
             return ForwardDecision::Hold(delay);
@@ -187,10 +193,13 @@ impl ClientForwarder {
         if role.role == ReplicaRole::Master {
             return self.decide_as_master(broker, policy);
         }
-        if let Err(refused) = check_running(broker, now) {
-            return ForwardDecision::Refuse(refused);
+        if let Err(refusal) = check_may_forward(broker, now) {
+            return ForwardDecision::Refuse(refusal);
         }
 
+        // Forward the request if the link to the master is open. A new link connects in the
+        // background. A link that has failed or closed is dropped, so that the next decision opens
+        // another one.
         let mut is_connecting = false;
         if let Some(address) = master {
             let link = self.master_connection.get_or_insert_with(|| {
@@ -207,7 +216,10 @@ impl ClientForwarder {
             }
         }
 
-        // No link is open: hold the request, and then serve it here or reject it.
+        // No link is open. Hold the request while waiting can help: during a planned handover if
+        // the policy asks for that, while the link connects, or until a master is elected if this
+        // broker cannot serve the request. After that, serve it here if a slave may, or else refuse
+        // it.
         let slave_may_serve = matches!(
             policy,
             ForwardPolicy::IfReachable | ForwardPolicy::AfterHandover
@@ -236,8 +248,9 @@ impl ClientForwarder {
 
     /// Closes the link unless it leads to `master` in `term`.
     ///
-    /// To keep the client's requests in order, it first waits a while for the responses that the
-    /// former master still owes. Meanwhile it returns how long to hold the current request.
+    /// To keep the client's requests in order, the link stays open for a while if the former master
+    /// still owes responses. During that time, this returns how long to hold the current request.
+    /// `None` means that the request can go on.
     #[inline]
     fn retire_outdated_link(
         &mut self,
@@ -269,8 +282,9 @@ impl ClientForwarder {
         None
     }
 
-    /// Decides for a broker that is master. It serves the request, unless it is about to hand over
-    /// and the request should wait for its successor.
+    /// Decides about a request on a broker that is master. The master serves the request itself,
+    /// unless it is handing over and the request changes state: such a request is held for the
+    /// successor.
     #[inline]
     fn decide_as_master(&mut self, broker: &BrokerState, policy: ForwardPolicy) -> ForwardDecision {
         let is_handing_over =
@@ -301,7 +315,8 @@ impl ClientForwarder {
         self.hold_within(ROUTE_REFRESH, Instant::now())
     }
 
-    /// Like [`Self::hold`], for an offset commit or an unlock after [`prepare_transfer`].
+    /// Like [`Self::hold`], for an offset commit or an unlock, which is held only while the
+    /// transfer begun by [`prepare_transfer`] is in progress.
     pub(crate) fn hold_commit(&mut self, broker: &BrokerState) -> Option<Duration> {
         let term = broker.node.role.current().term;
         let is_transferring = broker
@@ -339,7 +354,7 @@ impl ClientForwarder {
             && let Some(connection) = link.connection()
             && let Some(heartbeat) = link_heartbeat(broker, client.id())
         {
-            connection.oneway(link.addressed(heartbeat));
+            connection.oneway(link.with_target(heartbeat));
         }
     }
 
@@ -384,8 +399,8 @@ fn max_hold_for_order(broker: &BrokerState) -> Duration {
     max_hold(broker) / 2
 }
 
-/// How long the process may be paused before the requests in its sockets are stale: their producers
-/// have given up on them and retried elsewhere.
+/// How long the process may be paused before the requests in its sockets count as stale. By then,
+/// their producers have given up on them and retried elsewhere.
 pub(crate) fn freeze_timeout(broker: &BrokerState) -> Duration {
     max_hold(broker) * 3 / 2
 }
@@ -439,7 +454,7 @@ pub(crate) fn check_target(
 }
 
 /// Fails if this broker must not forward a request that it reads now.
-fn check_running(broker: &BrokerState, now: Instant) -> Result<(), RequestError> {
+fn check_may_forward(broker: &BrokerState, now: Instant) -> Result<(), RequestError> {
     let forwarding = &broker.clients.forwarding;
     if forwarding.is_closed() {
         return Err(unavailable("this broker stops"));
@@ -475,7 +490,7 @@ fn forwarding_target<'a>(
 
 /// Whether this broker can forward requests on behalf of its clients. With access control, a master
 /// trusts only a broker that signs its requests.
-fn can_name_clients(broker: &BrokerState) -> bool {
+fn can_act_for_clients(broker: &BrokerState) -> bool {
     let settings = &broker.node.settings;
     settings.inner_client_credentials.is_some()
         || (broker.node.acl.is_none() && !settings.raw_config.authentication_enabled)
@@ -496,10 +511,13 @@ fn outcome_unknown(why: impl std::fmt::Display) -> RequestError {
 /// Builds the heartbeat that registers a client at the master, so that the master can send it
 /// transaction checks and replies.
 ///
-/// Consumers send their own heartbeats to all members. They are included only if a lent address has
-/// led them to this broker instead.
+/// Consumer groups are normally left out, because consumers send their own heartbeats to all
+/// members. The exception is a consumer that has reached this broker a second time, because this
+/// broker's address was lent out as the master's: its heartbeats then never reach the master.
+///
+/// Returns `None` if there is nothing to register.
 fn link_heartbeat(broker: &BrokerState, client_id: u64) -> Option<RemotingCommand> {
-    let consumers = broker.clients.consumers.of_second_connection(client_id);
+    let consumers = broker.clients.consumers.duplicate_memberships(client_id);
     let (info, groups) = match broker.clients.producers.of_connection(client_id) {
         Some(producers) => producers,
         None => (consumers.first()?.0.clone(), Vec::new()),
@@ -520,7 +538,9 @@ fn link_heartbeat(broker: &BrokerState, client_id: u64) -> Option<RemotingComman
         ..RemotingCommand::request(request_code::HEART_BEAT).json_body(&heartbeat)
     };
     let user = info.user.as_deref();
-    Some(crate::authorization::name_client(request, info.peer, user))
+    Some(crate::authorization::identify_client_in(
+        request, info.peer, user,
+    ))
 }
 
 /// The connection to the master for one client.
@@ -539,8 +559,8 @@ pub(crate) struct MasterLink {
     /// task runs [`Self::confirm_oneway_requests`].
     unread_oneway_bytes: AtomicUsize,
     graceful_close_signal: CancellationToken,
-    /// Cancelled when newer requests take another path. From then on, no request on this link may
-    /// be acknowledged.
+    /// Cancelled when the client's newer requests no longer use this link. From then on, a request
+    /// on this link fails instead of being acknowledged, because it may have been overtaken.
     superseded_signal: CancellationToken,
     /// Set if this link counts against the limit of the [`GroupLinkPool`].
     permit: OnceLock<OwnedSemaphorePermit>,
@@ -609,13 +629,13 @@ impl MasterLink {
             .inspect_err(|error| tracing::debug!(%error, "cannot forward to the master"))
             .ok();
         if let Some((connection, first_request)) = connection.as_ref().zip(first_request) {
-            connection.oneway(self.addressed(first_request));
+            connection.oneway(self.with_target(first_request));
         }
         self.connection.get_or_init(|| connection).is_some()
     }
 
     /// Adds the names of the broker group and the cluster that the request is meant for.
-    fn addressed(&self, request: RemotingCommand) -> RemotingCommand {
+    fn with_target(&self, request: RemotingCommand) -> RemotingCommand {
         let request = request.with_ext(TARGET_GROUP, &self.broker_name);
         match &self.cluster {
             Some(cluster) => request.with_ext(TARGET_CLUSTER, cluster),
@@ -643,7 +663,7 @@ impl MasterLink {
     /// Marks a request as forwarded, and adds its target and the master's term. The client's other
     /// flags are kept.
     fn marked_as_forwarded(&self, request: RemotingCommand) -> RemotingCommand {
-        let mut request = self.addressed(request);
+        let mut request = self.with_target(request);
         request.flag |= FLAG_FORWARDED;
         request.with_ext(MASTER_TERM, self.master_term.to_string())
     }
@@ -664,11 +684,13 @@ impl MasterLink {
             return false;
         };
 
-        let command = self.marked_as_forwarded(principal.name_in(request.to_command()));
+        let command = self.marked_as_forwarded(principal.identify_in(request.to_command()));
         if !connection.oneway(command) {
             return false;
         }
 
+        // The first unconfirmed request starts the task that sends barriers. That task also covers
+        // the requests that are added while it runs.
         let earlier_bytes = self
             .unread_oneway_bytes
             .fetch_add(request.frame_len, Ordering::AcqRel);
@@ -679,8 +701,8 @@ impl MasterLink {
         true
     }
 
-    /// Sends barriers until the master has read all oneway requests. Until then the link stays open,
-    /// even if its client has left.
+    /// Sends barriers until the master has read all oneway requests. Until then the link stays
+    /// open, even if its client has left.
     async fn confirm_oneway_requests(self: Arc<Self>, broker: Arc<BrokerState>) {
         let _forwarding_guard = broker.clients.forwarding.begin(Instant::now());
         let mut unread_bytes = self.unread_oneway_bytes.load(Ordering::Acquire);
@@ -693,6 +715,8 @@ impl MasterLink {
                 }
             }
 
+            // The barrier has confirmed `unread_bytes`, or they are lost. Any bytes that were added
+            // in the meantime need another barrier.
             let previous_bytes = self
                 .unread_oneway_bytes
                 .fetch_sub(unread_bytes, Ordering::AcqRel);
@@ -715,7 +739,7 @@ impl MasterLink {
     ) -> impl Future<Output = Result<RemotingCommand, RequestError>> + Send + use<> {
         let is_poll = is_poll(request.code);
         debug_assert!(!request.is_oneway());
-        let request = self.marked_as_forwarded(principal.name_in(request));
+        let request = self.marked_as_forwarded(principal.identify_in(request));
 
         let link = Arc::clone(self);
         let broker = Arc::clone(broker);
@@ -725,11 +749,14 @@ impl MasterLink {
                 return Err(unavailable("the connection to the master is closed"));
             };
 
+            // A poll may wait for long, so it is cancelled when the link is outdated, and newer
+            // requests do not wait for it. Any other request counts as in flight, and fails if the
+            // link is superseded before its response arrives.
             let response = if is_poll {
                 tokio::select! {
                     biased;
                     response = connection.invoke(request, POLL_TIMEOUT) => response,
-                    () = link.outdated(&broker) => return Err(unavailable("the master changes")),
+                    () = link.wait_until_outdated(&broker) => return Err(unavailable("the master changes")),
                 }
             } else {
                 let _in_flight_guard = InFlightRequestGuard::count(&link.in_flight_requests);
@@ -753,9 +780,9 @@ impl MasterLink {
     }
 
     /// Waits until this link is closed, this broker stops forwarding, or the master changes.
-    async fn outdated(&self, broker: &BrokerState) {
+    async fn wait_until_outdated(&self, broker: &BrokerState) {
         let mut roles = broker.node.role.subscribe();
-        // A link to another broker group has the term 0.
+        // A link to another broker group has term 0, and does not depend on this group's master.
         let has_other_master = |role: &Arc<RoleState>| {
             self.master_term != 0 && master_address(role) != Some(&self.address)
         };
@@ -805,10 +832,11 @@ pub(crate) async fn drain(broker: &BrokerState, deadline: Instant) {
         return;
     }
 
+    // Keep forwarding as long as clients are connected and still send requests.
     let forwarding = &broker.clients.forwarding;
     let idle_period = broker.node.settings.shutdown_drain;
-    let forward_until =
-        deadline.min(Instant::now() + (idle_period * DRAINS_OF_FORWARDING).min(ROUTE_REFRESH));
+    let forward_until = deadline
+        .min(Instant::now() + (idle_period * MAX_FORWARDING_DRAIN_PERIODS).min(ROUTE_REFRESH));
     while Instant::now() < forward_until
         && broker.node.open_connections() > 0
         && !forwarding.is_idle(idle_period, Instant::now())
@@ -816,13 +844,16 @@ pub(crate) async fn drain(broker: &BrokerState, deadline: Instant) {
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
 
-    let mut is_done = forwarding.unanswered() == 0;
+    // Stop forwarding, which also ends the forwarded polls, and wait for the outstanding responses.
+    let mut has_all_responses = forwarding.unanswered() == 0;
     forwarding.close();
     let respond_until = Instant::now() + max_hold(broker);
-    while !is_done && Instant::now() < respond_until {
-        // A consumer pulls again at once. The pause lets it receive the rejection.
+    while !has_all_responses && Instant::now() < respond_until {
+        // Pause before checking, even if the last response has just arrived. A consumer whose poll
+        // has ended pulls again at once, and the pause lets it receive the rejection of that pull
+        // before its connection closes.
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
-        is_done = forwarding.unanswered() == 0;
+        has_all_responses = forwarding.unanswered() == 0;
     }
 }
 
@@ -863,7 +894,7 @@ pub(crate) async fn forward(
     principal: &Principal,
     request: &RemotingCommand,
 ) -> Result<RemotingCommand, remoting::InvokeError> {
-    let forwarded = principal.name_in(forwarded_request(request));
+    let forwarded = principal.identify_in(forwarded_request(request));
     broker
         .other_masters_client
         .invoke(address, forwarded, FORWARD_TIMEOUT)

@@ -87,7 +87,9 @@ pub(super) fn no_message() -> Status {
 }
 
 impl GrpcGateway {
-    /// Serves a receive call from this broker group, or from the lite topics of `other_group`.
+    /// Serves a receive call. If `other_group` names a broker group, the messages come from the
+    /// lite topics of that group's master. Otherwise they come from this broker, or from its master
+    /// if the call is forwarded.
     pub(super) async fn receive_at(
         &self,
         caller: &GrpcCaller,
@@ -98,13 +100,15 @@ impl GrpcGateway {
         let received_at = Instant::now();
         let session = self.session(caller)?;
         let queue = request.message_queue.unwrap_or_default();
-        let subject = self.consumer(
+        let subject = self.authorize_consumer(
             caller,
             request_code::POP_MESSAGE,
             request.group,
             queue.topic,
         )?;
 
+        // Only a push consumer asks the broker to renew its leases. A simple consumer chooses the
+        // invisible time itself.
         let is_push = request.auto_renew;
         let invisible_ms = if is_push {
             LEASE_MS
@@ -118,12 +122,15 @@ impl GrpcGateway {
             ));
         }
 
+        // If the call changes the client's subscriptions, register them as a heartbeat would.
         let filter = filter_of(request.filter_expression.as_ref());
         if session.add_subscription((&subject, filter), is_push)? {
             Box::pin(session.heartbeat(&caller.principal)).await?;
         }
 
-        let is_lite = self.is_bound(&subject.group, &subject.topic) || session.is_lite_consumer();
+        // Lite topics are always consumed in order.
+        let is_lite =
+            self.consumes_lite_topics(&subject.group, &subject.topic) || session.is_lite_consumer();
         let is_ordered_group = self.is_ordered(&subject.group);
         let is_ordered = is_lite || is_ordered_group;
         let max_batch = if is_ordered_group && is_push {
@@ -132,8 +139,10 @@ impl GrpcGateway {
             MAX_BATCH
         };
         let options = PopOptions {
-            // A push consumer polls all its queues at once, but a simple consumer polls them one
-            // after the other.
+            // An ordered push consumer polls all its queues at once, so each call pops only from
+            // the queue that it names. All other calls pop from any queue (-1). In particular, a
+            // simple consumer polls its queues one after the other, and would otherwise wait on an
+            // empty one.
             queue_id: if is_ordered && is_push && !is_lite {
                 queue.id
             } else {
@@ -150,7 +159,7 @@ impl GrpcGateway {
         };
 
         let requested_ms = request.long_polling_timeout.map(|time| time.millis());
-        let poll = poll_time(requested_ms, caller.call.timeout());
+        let poll_duration = poll_time(requested_ms, caller.call.timeout());
 
         if let Some(group) = other_group {
             let link = Box::pin(session.other_master_connections.get(
@@ -159,34 +168,43 @@ impl GrpcGateway {
                 group,
             ))
             .await?;
-            return Box::pin(self.receive_from_master((group, &link), &subject, options, poll))
-                .await;
+            return Box::pin(self.receive_from_master(
+                (group, &link),
+                &subject,
+                options,
+                poll_duration,
+            ))
+            .await;
         }
 
-        // Ordered push consumers are not forwarded, because nobody would renew their leases. If a
-        // lease expired, the next message of its queue would be processed concurrently. The
-        // consumer finds the master with its next assignment.
+        // Forward the call if this broker is not the master. Calls of ordered push consumers are
+        // not forwarded, because nobody would renew their leases, and after a lease expires, the
+        // next message of its queue would be processed concurrently. Such a consumer finds the
+        // master with its next assignment.
         let may_forward = !(is_ordered && is_push);
         if may_forward && let Some(link) = self.master_link(&session, ForwardPolicy::Always).await?
         {
-            let poll = poll.saturating_sub(received_at.elapsed());
+            let poll_duration = poll_duration.saturating_sub(received_at.elapsed());
             let master = (broker.node.name(), &link);
-            return Box::pin(self.receive_from_master(master, &subject, options, poll)).await;
+            return Box::pin(self.receive_from_master(master, &subject, options, poll_duration))
+                .await;
         }
 
-        let job = Arc::new(pop_request::validate(
+        let pop_request = Arc::new(pop_request::validate(
             broker,
             &broker.node.config(),
             &subject,
             options,
         )?);
-        let popped = self.pop_here(&session, &job, received_at, poll).await?;
+        let popped = self
+            .pop_here(&session, &pop_request, received_at, poll_duration)
+            .await?;
 
         // Respond only once the leases are durable, and release them if the call ends before that.
         let durability = popped.durability;
         let mut undelivered = UndeliveredPopGuard {
             broker,
-            request: &job,
+            request: &pop_request,
             popped: Some(popped),
         };
         self.group_commit.write().await;
@@ -197,12 +215,13 @@ impl GrpcGateway {
 
         let delivered = undelivered.popped.take().ok_or_else(no_message)?;
         if is_push {
-            session.track_leases(&job, &delivered);
+            session.track_leases(&pop_request, &delivered);
         }
-        Ok(ReceiveMessageStream::new(broker, &job, delivered))
+        Ok(ReceiveMessageStream::new(broker, &pop_request, delivered))
     }
 
-    /// Pops messages from this broker. If there are none, waits until `poll` after `received_at`.
+    /// Pops messages from this broker. If there are none, waits for some until `poll` has passed
+    /// since `received_at`.
     #[inline]
     async fn pop_here(
         &self,
@@ -212,10 +231,13 @@ impl GrpcGateway {
         poll: Duration,
     ) -> Result<PopResult, Status> {
         let broker = &self.broker;
+
+        // Try once without waiting, which avoids boxing the long poll. Any outcome that is not
+        // final falls through to it.
         match pop::attempt(broker, job) {
             PopAttemptOutcome::Popped(popped) => return Ok(*popped),
             PopAttemptOutcome::Refused(refused) => return Err(refused.into()),
-            PopAttemptOutcome::Nothing if poll.is_zero() && broker.pop_leases.is_loaded() => {
+            PopAttemptOutcome::NoMessages if poll.is_zero() && broker.pop_leases.is_loaded() => {
                 return Err(no_message());
             }
             _ => {}
@@ -226,8 +248,8 @@ impl GrpcGateway {
         }));
         long_poll.await.map_err(|reason| match reason {
             EmptyPopReason::Refused(refused) => refused.into(),
-            EmptyPopReason::Nothing => no_message(),
-            EmptyPopReason::TooMany => {
+            EmptyPopReason::NoMessages => no_message(),
+            EmptyPopReason::TooManyWaiting => {
                 let text = "too many consumers are waiting for messages";
                 Status::new(code::TOO_MANY_REQUESTS, text)
             }
@@ -257,6 +279,7 @@ impl GrpcGateway {
             ..PopMessageRequestHeader::default()
         };
 
+        // A pop from lite topics has its own request code, with a subset of these fields.
         let request = match options.lite_client_id {
             None => RemotingCommand::request(request_code::POP_MESSAGE).with_header(&header),
             Some(client_id) => {
@@ -274,6 +297,8 @@ impl GrpcGateway {
             }
         };
 
+        // If no response arrives, report that there is no message, so that the client simply polls
+        // again.
         let outcome = link.send(&self.broker, subject.principal(), request).await;
         let response = RequestError::check(outcome.map_err(|_| no_message())?)?;
 
@@ -298,14 +323,15 @@ impl GrpcGateway {
         request: AckMessageRequest,
     ) -> Result<Vec<AckMessageResultEntry>, Status> {
         let session = self.session(caller)?;
-        let subject = self.consumer(
+        let subject = self.authorize_consumer(
             caller,
             request_code::ACK_MESSAGE,
             request.group,
             request.topic,
         )?;
 
-        // An entry with an invalid handle gets its status at once.
+        // An entry with an invalid handle gets its status at once. The other entries keep `None`
+        // for now, and their handles are collected in the same order.
         let mut handles = Vec::with_capacity(request.entries.len());
         let mut entries = Vec::with_capacity(request.entries.len());
         for entry in request.entries {
@@ -326,13 +352,17 @@ impl GrpcGateway {
         // Each handle is acknowledged at the broker group that has leased its message.
         let mut outcomes = Vec::with_capacity(handles.len());
         for run in handles.chunk_by(|a, b| a.broker_name == b.broker_name) {
-            let run_outcomes = match self.lease_link(&session, &subject.topic, &run[0]).await? {
+            let run_outcomes = match self
+                .link_to_lease_owner(&session, &subject.topic, &run[0])
+                .await?
+            {
                 None => self.acknowledge_here(&subject, run).await?,
                 Some(link) => Box::pin(self.acknowledge_at_master(&link, &subject, run)).await,
             };
             outcomes.extend(run_outcomes);
         }
 
+        // `outcomes` has one status for each valid handle, in order.
         let valid_entries = entries.iter_mut().filter(|entry| entry.status.is_none());
         for (entry, outcome) in valid_entries.zip(outcomes) {
             entry.status = Some(outcome);
@@ -356,17 +386,21 @@ impl GrpcGateway {
     ) -> Result<Vec<Status>, Status> {
         let broker = &self.broker;
         pop_request::on_master(broker)?;
-        leases::loaded(broker).await;
+        leases::wait_until_loaded(broker).await;
 
         let mut encoder = PopLeaseRecordEncoder::default();
         let now = broker.node.clock.now_ms();
         let mut outcomes = Vec::with_capacity(handles.len());
+
+        // `acknowledge_all` reports one outcome for each handle, in order, so the number of
+        // outcomes so far is the index of the current handle.
         let mut record_outcome = |outcome| {
             let handle = &handles[outcomes.len()];
             let expires_at = handle.batch.pop_time.saturating_add(handle.invisible_ms);
             outcomes.push(match outcome {
                 PopAckOutcome::Released => Status::ok(),
-                // The client repeats an acknowledgement if it got no response to the first one.
+                // The lease has ended before its expiry, so the message was acknowledged before.
+                // That is a success: a client repeats an acknowledgement if it got no response.
                 PopAckOutcome::EndedBefore if now < expires_at => Status::ok(),
                 PopAckOutcome::EndedBefore | PopAckOutcome::NotHeld => expired_handle(),
             });
@@ -421,6 +455,8 @@ impl GrpcGateway {
         outcomes
     }
 
+    /// Changes how long a received message stays invisible, here or at the master that has leased
+    /// it. The response has the message's new receipt handle.
     pub(super) async fn change_invisible_time(
         &self,
         caller: &GrpcCaller,
@@ -428,7 +464,7 @@ impl GrpcGateway {
     ) -> Result<ChangeInvisibleDurationResponse, Status> {
         let code = request_code::CHANGE_MESSAGE_INVISIBLETIME;
         let session = self.session(caller)?;
-        let subject = self.consumer(caller, code, request.group, request.topic)?;
+        let subject = self.authorize_consumer(caller, code, request.group, request.topic)?;
 
         let invisible_ms = request.invisible_duration.unwrap_or_default().millis();
         if !(0..=*INVISIBLE_MS.end()).contains(&invisible_ms) {
@@ -439,7 +475,10 @@ impl GrpcGateway {
         }
 
         let handle = self.parse_handle(&request.receipt_handle)?;
-        let batch = match self.lease_link(&session, &subject.topic, &handle).await? {
+        let batch = match self
+            .link_to_lease_owner(&session, &subject.topic, &handle)
+            .await?
+        {
             Some(link) => {
                 self.change_invisible_time_at_master(
                     &link,
@@ -460,8 +499,8 @@ impl GrpcGateway {
             }
         };
 
-        // Trace this as a failed consumption, except for a simple consumer, which also calls this
-        // to get more time.
+        // A push consumer makes this call only after it has failed to consume the message, so trace
+        // a failure. A simple consumer may just want more time, so its call is not traced.
         if let Some(tracer) = self.tracer(caller)
             && !session.is_simple_consumer()
         {
@@ -491,7 +530,7 @@ impl GrpcGateway {
     ) -> Result<PopBatchId, Status> {
         let broker = &self.broker;
         pop_request::on_master(broker)?;
-        leases::loaded(broker).await;
+        leases::wait_until_loaded(broker).await;
 
         let mut encoder = PopLeaseRecordEncoder::default();
         let lite_topic = handle.lite_topic.as_deref();
@@ -539,15 +578,16 @@ impl GrpcGateway {
         })
     }
 
-    /// Copies a message to the dead-letter topic and acknowledges it. If the broker stops in
-    /// between, both topics have it.
+    /// Copies a message to the dead-letter topic and then acknowledges it. If the broker stops
+    /// between the two steps, the message is in both topics. Only the master that has leased the
+    /// message serves this call.
     pub(super) async fn move_to_dlq(
         &self,
         caller: &GrpcCaller,
         request: ForwardMessageToDeadLetterQueueRequest,
     ) -> Result<ForwardMessageToDeadLetterQueueResponse, Status> {
         self.session(caller)?;
-        let subject = self.consumer(
+        let subject = self.authorize_consumer(
             caller,
             request_code::ACK_MESSAGE,
             request.group,
@@ -559,10 +599,11 @@ impl GrpcGateway {
             return Err(foreign_handle());
         }
         pop_request::on_master(&self.broker)?;
-        leases::loaded(&self.broker).await;
+        leases::wait_until_loaded(&self.broker).await;
 
         let group = subject.group.clone();
-        // The copy and the acknowledgement both happen even if the client stops waiting.
+        // Copy and acknowledge in one blocking task, which finishes even if the client stops
+        // waiting. The task returns `None` if the message is no longer leased under this handle.
         let move_task = run_blocking(&self.broker, move |broker| {
             let lite_topic = handle.lite_topic.as_deref();
             let message = (&handle).into();
@@ -571,6 +612,7 @@ impl GrpcGateway {
                 return Ok(None);
             };
 
+            // A delay level of -1 sends the message straight to the dead-letter topic.
             let send_back_request = subject.principal().authorize(SendBackRequest {
                 group: subject.group.to_string(),
                 phy_offset,
@@ -603,7 +645,7 @@ impl GrpcGateway {
     }
 
     /// Authorizes the group and the topic of a call.
-    pub(super) fn consumer(
+    pub(super) fn authorize_consumer(
         &self,
         caller: &GrpcCaller,
         code: i32,
@@ -615,6 +657,8 @@ impl GrpcGateway {
         Ok(caller.principal.authorize(request)?)
     }
 
+    /// Parses a receipt handle. A handle from another broker group is accepted only for a lite
+    /// topic, whose consumers may receive from all groups through this broker.
     fn parse_handle(&self, text: &str) -> Result<ReceiptHandle, Status> {
         let handle: ReceiptHandle = text
             .parse()

@@ -1,7 +1,7 @@
 //! Converts stored messages into the form in which gRPC clients receive them.
 //!
-//! The messages of a response are converted lazily, when the client is ready for them. They are
-//! written one after the other into the same value, so that its strings reuse their allocations.
+//! The messages of a response are converted lazily, when the client is ready for them. Each one is
+//! written into the same `Message`, so that the strings in it reuse their allocations.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -40,8 +40,8 @@ const BYTES_ADDED_TO_RECORD: usize = 128;
 pub(super) struct ReceiveMessageStream {
     records: Bytes,
     _memory: Option<MemoryReservation>,
-    /// A cursor for each queue that has undelivered messages, in reverse order of delivery.
-    batches: Vec<QueueCursor>,
+    /// A cursor for each queue that has undelivered messages. The last cursor is delivered first.
+    cursors: Vec<QueueCursor>,
     remaining_messages: usize,
     has_sent_status: bool,
     /// Whether the messages were popped from lite topics. Their offsets are then those in the lite
@@ -75,7 +75,7 @@ impl ReceiveMessageStream {
         });
 
         Self {
-            batches: cursors.collect(),
+            cursors: cursors.collect(),
             _memory: popped.memory,
             is_from_lite_topics: job.lite_client.is_some(),
             remaining_messages,
@@ -99,7 +99,8 @@ impl ReceiveMessageStream {
         self
     }
 
-    /// Creates a stream from the master's response to a pop. Returns `None` if that is malformed.
+    /// Creates a stream from the master's response to a pop. Returns `None` if the response is
+    /// malformed.
     pub(super) fn of_response(
         broker: &BrokerState,
         broker_name: &str,
@@ -119,9 +120,16 @@ impl ReceiveMessageStream {
         Some(stream)
     }
 
-    /// Adds a cursor for each queue in the master's response. Returns `None` if it is malformed.
+    /// Adds a cursor for each queue in the master's response. Returns `None` if the response is
+    /// malformed.
+    ///
+    /// The header describes the queues in three lists, whose entries are separated by `;`:
+    ///
+    /// - `start_offset_info`: `<topic kind> <queue id> <start offset>` for each queue.
+    /// - `msg_offset_info`: `<topic kind> <queue id> <offset>,<offset>,...`, in the same order.
+    /// - `order_count_info`: `<topic kind> qo<queue id>%<offset> <reconsume times>` for each
+    ///   message of an ordered pop.
     fn add_batches(&mut self, broker_name: &str, header: &PopMessageResponseHeader) -> Option<()> {
-        // Each entry of these lists consists of the topic kind, the queue id and a value.
         let start_entries = header.start_offset_info.as_deref()?.split(';');
         let offset_entries = header.msg_offset_info.as_deref()?.split(';');
         let order_counts: HashMap<&str, &str> = header
@@ -153,14 +161,15 @@ impl ReceiveMessageStream {
                 "{start_offset} {} {} {} {topic_kind} {broker_name} {queue_id} ",
                 header.pop_time, header.invisible_time, header.revive_qid,
             );
-            self.batches.push(QueueCursor {
+            self.cursors.push(QueueCursor {
                 record_byte_range: byte_start..byte_end,
                 receipt_handle_prefix,
                 reconsume_times: reconsume_times.into_iter(),
             });
         }
 
-        self.batches.reverse();
+        // Cursors are consumed from the end.
+        self.cursors.reverse();
         Some(())
     }
 
@@ -171,11 +180,14 @@ impl ReceiveMessageStream {
         broker_name: &str,
         header: &PopMessageResponseHeader,
     ) -> Option<()> {
+        // The list has one entry for each message, which ends with the message's reconsume times.
         let counts = header.order_count_info.as_deref()?.split(';');
         let reconsume_counts: Vec<u16> = counts
             .map(|entry| entry.rsplit(' ').next()?.parse().ok())
             .collect::<Option<_>>()?;
 
+        // All messages share the prefix of this handle. Each one's offset and lite topic are
+        // appended when it is delivered.
         let handle = ReceiptHandle {
             batch: PopBatchId {
                 start_offset: 0,
@@ -190,7 +202,7 @@ impl ReceiveMessageStream {
         };
 
         self.remaining_messages = reconsume_counts.len();
-        self.batches.push(QueueCursor {
+        self.cursors.push(QueueCursor {
             record_byte_range: 0..self.records.len(),
             receipt_handle_prefix: handle.batch_prefix(),
             reconsume_times: reconsume_counts.into_iter(),
@@ -205,14 +217,14 @@ impl ReceiveMessageStream {
         mut visit: impl FnMut(&MessageRecordView<'_>, &ReceiptHandle, i32),
     ) {
         let topic = popped_topic(&self.response);
-        for cursor in self.batches.iter().rev() {
+        for cursor in self.cursors.iter().rev() {
             let mut reconsume_counts = cursor.reconsume_times.clone();
             let stored = records(&self.records[cursor.record_byte_range.clone()]);
             for record in stored.map_while(Result::ok) {
                 let times = reconsume_counts
                     .next()
                     .map_or(record.reconsume_times, i32::from);
-                let (offset, _) = position(topic, self.is_from_lite_topics, &record);
+                let (offset, _) = popped_position(topic, self.is_from_lite_topics, &record);
                 if let Ok(handle) = format!("{}{offset}", cursor.receipt_handle_prefix).parse() {
                     visit(&record, &handle, times);
                 }
@@ -223,7 +235,7 @@ impl ReceiveMessageStream {
     /// Creates a stream over `records` that has no cursors yet.
     fn of_records(broker: &BrokerState, topic: &str, invisible_ms: i64, records: Bytes) -> Self {
         let message = Message {
-            // Also for the messages of a retry topic.
+            // The messages of a retry topic are also delivered under the popped topic's name.
             topic: Some(Resource::named(topic)),
             system_properties: Some(SystemProperties {
                 invisible_duration: Some(messages::duration(invisible_ms)),
@@ -233,7 +245,7 @@ impl ReceiveMessageStream {
         };
 
         Self {
-            batches: Vec::new(),
+            cursors: Vec::new(),
             records,
             _memory: None,
             remaining_messages: 0,
@@ -258,8 +270,9 @@ fn popped_topic(response: &ReceiveMessageResponse) -> &str {
     topic.map_or("", |topic| &topic.name)
 }
 
-/// The offset of a record in the queue from which it was popped, and the lite topic of that queue.
-fn position<'a>(
+/// Returns the offset of a record in the queue from which it was popped. If that queue belongs to a
+/// lite topic, also returns the lite topic's name.
+fn popped_position<'a>(
     topic: &str,
     is_from_lite_topics: bool,
     record: &MessageRecordView<'a>,
@@ -274,8 +287,10 @@ fn position<'a>(
 impl Iterator for ReceiveMessageStream {
     type Item = GrpcResponseChunk;
 
+    /// Encodes responses until the chunk is full. The first chunk begins with the status, and the
+    /// last one ends with the time of the delivery. Once no cursor is left, the stream has ended.
     fn next(&mut self) -> Option<GrpcResponseChunk> {
-        let remaining_bytes = self.records.len() - self.batches.last()?.record_byte_range.start;
+        let remaining_bytes = self.records.len() - self.cursors.last()?.record_byte_range.start;
         let mut chunk = GrpcResponseChunk::for_remaining(
             remaining_bytes + (self.remaining_messages + 1) * BYTES_ADDED_TO_RECORD,
         );
@@ -287,11 +302,12 @@ impl Iterator for ReceiveMessageStream {
             });
         }
 
-        while let Some(cursor) = self.batches.last_mut() {
+        while let Some(cursor) = self.cursors.last_mut() {
+            // Parsing fails when the cursor's range is empty. Then continue with the next queue.
             let Ok(record) =
                 MessageRecordView::parse(&self.records[cursor.record_byte_range.clone()])
             else {
-                self.batches.pop();
+                self.cursors.pop();
                 continue;
             };
             if chunk.is_full() {
@@ -304,22 +320,24 @@ impl Iterator for ReceiveMessageStream {
                 Some((_, topic)) => topic,
                 None => popped_topic(&self.response),
             };
-            let (offset, lite_topic) = position(topic, self.is_from_lite_topics, &record);
+            let (offset, lite_topic) = popped_position(topic, self.is_from_lite_topics, &record);
 
+            // Convert the record, and add the fields that depend on this delivery. The receipt
+            // handle is the cursor's prefix, the offset, and ` $<lite topic>` if there is one.
             let message = self.response.message.get_or_insert_default();
-            let system = self.converter.fill(message, &record, &self.records);
-            let handle = system.receipt_handle.get_or_insert_default();
+            let system_properties = self.converter.fill(message, &record, &self.records);
+            let handle = system_properties.receipt_handle.get_or_insert_default();
             handle.clone_from(&cursor.receipt_handle_prefix);
             handle.push_str(itoa::Buffer::new().format(offset));
             if let Some(name) = lite_topic {
                 handle.extend([" $", name]);
             }
-            system.queue_offset = Some(offset);
+            system_properties.queue_offset = Some(offset);
             let earlier_deliveries = cursor
                 .reconsume_times
                 .next()
                 .map_or(record.reconsume_times, i32::from);
-            system.delivery_attempt = Some(earlier_deliveries.saturating_add(1));
+            system_properties.delivery_attempt = Some(earlier_deliveries.saturating_add(1));
             if let Some((client_namespace, _)) = &self.namespace_and_topic {
                 namespace::strip_light_queues(client_namespace, message);
             }
@@ -337,7 +355,8 @@ impl Iterator for ReceiveMessageStream {
     }
 }
 
-/// The command that asks a producer what became of the half message in `stored`.
+/// Builds the command that asks a producer for the outcome of the transaction whose half message is
+/// in `stored`. Returns `None` if the record is malformed.
 pub(super) fn transaction_check_command(
     stored: &Bytes,
     namespace: Option<&Namespace>,
@@ -406,6 +425,8 @@ impl<'a> StoredSystemProperties<'a> {
         message.user_properties.clear();
 
         for (name, value) in text_properties(text) {
+            // Find the field for a system property. The list of light queues is dropped if it names
+            // a lite topic's queue, which is internal.
             let field = match name {
                 property::TAGS => &mut system.tag,
                 property::KEYS => &mut system.keys,
@@ -450,7 +471,8 @@ impl<'a> StoredSystemProperties<'a> {
 }
 
 impl MessageConverter {
-    /// Sets all fields of `message` that come from the record, except the topic.
+    /// Sets all fields of `message` that come from the record, except the topic. Returns the
+    /// message's system properties, so that the caller can add to them.
     ///
     /// `record` must point into `stored`. Every call must pass the same `message`, because hosts
     /// that have not changed are not written again.
@@ -467,10 +489,12 @@ impl MessageConverter {
         let parsed = StoredSystemProperties::extract(&text, message);
 
         let system = message.system_properties.get_or_insert_default();
-        (message.body, system.body_encoding) = body(record.sys_flag, stored.slice_ref(record.body));
+        (message.body, system.body_encoding) =
+            deliverable_body(record.sys_flag, stored.slice_ref(record.body));
         self.digest_format
             .write(system.body_digest.get_or_insert_default(), &message.body);
 
+        // The message type is not stored, so derive it from the properties.
         let delivery_ms = parsed.delivery_ms(record.born_timestamp);
         system.delivery_timestamp = delivery_ms.map(Timestamp::of_millis);
         system.priority = parsed.priority.and_then(|priority| priority.parse().ok());
@@ -588,9 +612,10 @@ impl BodyDigestFormat {
 /// Returns the body to deliver, and its [`encoding`].
 ///
 /// Not all gRPC clients can read what remoting producers compress, so the body is decompressed
-/// here. If that fails, it is marked `GZIP`, as upstream marks any compression, so that no
-/// application mistakes it for the content.
-fn body(flags: i32, stored: Bytes) -> (Bytes, i32) {
+/// here. If that fails or the result is too large, the stored body is delivered and marked `GZIP`,
+/// which is how upstream marks any compression. That way, no application mistakes it for the plain
+/// content.
+fn deliverable_body(flags: i32, stored: Bytes) -> (Bytes, i32) {
     if flags & sys_flag::COMPRESSED == 0 {
         return (stored, encoding::IDENTITY);
     }
@@ -700,12 +725,12 @@ mod tests {
             let stored = base64::prelude::BASE64_STANDARD.decode(recorded).unwrap();
             let content = Bytes::from("an order ".repeat(1000));
             assert_eq!(
-                body(flags, stored.clone().into()),
+                deliverable_body(flags, stored.clone().into()),
                 (content, encoding::IDENTITY)
             );
             for (flags, stored) in [(flags, &stored[..20]), (0x401, &stored)] {
                 assert_eq!(
-                    body(flags, Bytes::copy_from_slice(stored)),
+                    deliverable_body(flags, Bytes::copy_from_slice(stored)),
                     (Bytes::copy_from_slice(stored), encoding::GZIP)
                 );
             }

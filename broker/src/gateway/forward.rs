@@ -46,8 +46,8 @@ impl ForwardedRequestOrigin for Arc<GrpcSession> {
 }
 
 impl GrpcGateway {
-    /// The link to the master for a call, or `None` if this broker has to serve it. Waits while the
-    /// group has no master.
+    /// Returns the link over which a call must be forwarded to the master, or `None` if this broker
+    /// has to serve the call. Waits while the group has no master.
     #[inline]
     pub(super) async fn master_link(
         &self,
@@ -97,8 +97,12 @@ impl GrpcGateway {
         RequestError::check(link.send(&self.broker, principal, request).await?)
     }
 
-    /// Forwards a message to the master. The message is sent before this function returns, so that
-    /// the messages of a call keep their order.
+    /// Validates a message and forwards it to the master. The message is sent before this function
+    /// returns, so that the messages of a call keep their order. The returned future yields the
+    /// master's result.
+    ///
+    /// `queues` has the queue counts of an ordered topic in all broker groups. If it is given, it
+    /// decides the message's queue.
     pub(super) fn send_to_master(
         &self,
         link: &Arc<MasterLink>,
@@ -116,6 +120,8 @@ impl GrpcGateway {
         let config = broker.node.config();
         let queue_id = owner::queue_id(queues, &message);
         let checked = check_message(broker, &config, &topic, message, &mut properties)?;
+
+        // Register the client as a producer of a new topic, so that it can get transaction checks.
         if session.add_publication(principal, &topic_name) {
             session.register(principal)?;
         }

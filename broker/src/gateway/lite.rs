@@ -40,9 +40,10 @@ fn offset_option_of(option: OffsetOption) -> Option<LiteOffsetOption> {
 }
 
 impl GrpcGateway {
-    /// Whether the group consumes the lite topics of this topic. The type of its client is not
-    /// enough to tell: after a restart of the broker, a receive may come before the settings.
-    pub(super) fn is_bound(&self, group: &str, topic: &str) -> bool {
+    /// Whether the group is configured to consume the lite topics of this topic. The client's type
+    /// is not enough to tell: after a restart of the broker, a receive call may arrive before the
+    /// settings in which the client reports its type.
+    pub(super) fn consumes_lite_topics(&self, group: &str, topic: &str) -> bool {
         let settings = self.broker.metadata.groups.find(group);
         settings.is_some_and(|settings| {
             LiteGroupAttributes::of(&settings.attributes)
@@ -62,6 +63,7 @@ impl GrpcGateway {
         i32::try_from(quota).unwrap_or(i32::MAX)
     }
 
+    /// Serves `SyncLiteSubscription`: changes the lite topics to which a client subscribes.
     pub(super) async fn sync_lite(
         &self,
         caller: &GrpcCaller,
@@ -69,7 +71,7 @@ impl GrpcGateway {
     ) -> Result<SyncLiteSubscriptionResponse, Status> {
         let session = self.session(caller)?;
         let code = request_code::LITE_SUBSCRIPTION_CTL;
-        let subject = self.consumer(caller, code, request.group, request.topic)?;
+        let subject = self.authorize_consumer(caller, code, request.group, request.topic)?;
 
         let action = action_of(request.action)?;
         if action == LiteSubscriptionAction::PartialAdd {
@@ -88,6 +90,8 @@ impl GrpcGateway {
             offset_option: request.offset_option.and_then(offset_option_of),
         };
 
+        // Apply the changes of one client one at a time, so that all broker groups get them in the
+        // same order.
         let _order_guard = session.lite_subscription_lock.lock().await;
         self.change_lite_subscriptions_everywhere(caller, &session, change)
             .await?;

@@ -55,11 +55,13 @@ impl GrpcGateway {
             .collect()
     }
 
-    /// Applies an authorized subscription change in all broker groups, because a lite topic can
-    /// have unread messages at a former owner.
+    /// Applies an authorized subscription change in all broker groups. All are needed because a
+    /// lite topic can have unread messages in a group that owned it earlier.
     ///
-    /// A new subscription fails unless the group that owns the lite topic accepts it. The owner is
-    /// asked first, so that a failed subscription evicts nobody in the other groups.
+    /// The change goes first to the groups that must confirm it, then to this group, and then to
+    /// the remaining ones, whose failures are ignored. A new subscription must be confirmed by the
+    /// group that owns its lite topic. That group is asked first, so that a subscription that it
+    /// rejects evicts no client in the other groups.
     pub(super) async fn change_lite_subscriptions_everywhere(
         &self,
         caller: &GrpcCaller,
@@ -68,6 +70,8 @@ impl GrpcGateway {
     ) -> Result<(), Status> {
         let parent = self.broker.metadata.topics.get(&change.topic);
         let has_parent = parent.is_some();
+
+        // A client that subscribes at every broker itself needs the change only in this group.
         if has_parent && subscribes_everywhere(&caller.call) {
             return self
                 .change_lite_subscriptions(caller, session, change)
@@ -76,8 +80,10 @@ impl GrpcGateway {
 
         // Find the other groups that must confirm the change.
         let required_groups: BTreeSet<String> = match parent {
-            // The client's endpoint can lead to any broker.
+            // This group does not have the parent topic, which can happen because the client's
+            // endpoint may lead to any broker. All groups that have the topic must confirm.
             None => self.other_groups(&change.topic).await,
+            // New subscriptions need the owners of their lite topics.
             Some(parent) if change.action == LiteSubscriptionAction::PartialAdd => {
                 let parent = self.after_first_round(parent).await?;
                 change
@@ -138,12 +144,14 @@ impl GrpcGateway {
         caller: &GrpcCaller,
         mut request: ReceiveMessageRequest,
     ) -> Result<ReceiveMessageStream, Status> {
+        // Free the fields that are not needed, because the request may be kept for a long poll.
         if let Some(queue) = &mut request.message_queue {
             queue.broker = None;
             queue.accept_message_types = Vec::new();
         }
 
-        // Reserve twice the size, because a request that goes to another broker is copied once.
+        // Count the waiting request in the memory budget. Reserve twice its size, because a request
+        // that goes to another broker is copied once.
         let bytes = 2 * request.encoded_len() + caller.call.excess_bytes();
         let memory = self.broker.node.memory.reserve_for_poll(bytes);
         let _memory = memory.ok_or_else(no_memory_for_poll)?;
@@ -178,7 +186,8 @@ impl GrpcGateway {
             return self.receive_at(caller, request, None).await;
         }
 
-        // `None` stands for this broker group. Each call starts at the next group.
+        // `None` stands for this broker group. Each call of a session starts one group further, so
+        // that a busy group cannot starve the others.
         let mut groups: Vec<Option<&str>> = vec![None];
         groups.extend(other_groups.iter().map(|name| Some(name.as_str())));
         let first_index = session
@@ -187,6 +196,7 @@ impl GrpcGateway {
             % groups.len();
         groups.rotate_left(first_index);
 
+        // Ask each group without waiting. The loop itself does the long polling.
         request.long_polling_timeout = Some(Duration::ZERO.into());
         loop {
             for &group in &groups {
@@ -197,12 +207,16 @@ impl GrpcGateway {
                         .await
                         .unwrap_or_else(|_| Err(no_message())),
                 };
-                // A group that is empty or unavailable does not hold up the others.
-                let skipped_codes = [code::MESSAGE_NOT_FOUND, code::HA_NOT_AVAILABLE];
-                if !received
-                    .as_ref()
-                    .is_err_and(|e| skipped_codes.contains(&e.code))
-                {
+
+                // If this group is empty or unavailable, try the next one. Any other result ends
+                // the call.
+                let should_try_next = received.as_ref().is_err_and(|status| {
+                    matches!(
+                        status.code,
+                        code::MESSAGE_NOT_FOUND | code::HA_NOT_AVAILABLE
+                    )
+                });
+                if !should_try_next {
                     return received;
                 }
             }
@@ -214,8 +228,9 @@ impl GrpcGateway {
         }
     }
 
-    /// The link to the master that has leased this message, or `None` if this broker has.
-    pub(super) async fn lease_link(
+    /// Returns the link to the master that has leased the message of `handle`, or `None` if that
+    /// master is this broker.
+    pub(super) async fn link_to_lease_owner(
         &self,
         session: &Arc<GrpcSession>,
         topic: &str,

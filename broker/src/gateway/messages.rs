@@ -36,8 +36,9 @@ pub(super) const PRIORITY: &str = "_SYS_MSG_PRIORITY_";
 /// Reserved properties with which a sender would request a feature. A new message that has one as a
 /// user property is rejected, so that the request is not silently ignored.
 ///
-/// The sharding key is not listed, and so is only dropped: Apache's proxy delivers it as a user
-/// property (`MessageConst.STRING_HASH_SET` lacks it).
+/// The sharding key is not listed, so it is dropped rather than rejected. Apache's proxy delivers
+/// it as a user property (`MessageConst.STRING_HASH_SET` lacks it), and an application may copy it
+/// into a new message.
 const SENDER_OPTIONS: &[&str] = &[
     property::KEYS,
     property::TAGS,
@@ -145,8 +146,8 @@ impl ValidatedGrpcMessage {
     }
 }
 
-/// Validates a message, with the checks in the same order as upstream. The encoded properties of
-/// the message replace the content of `properties`.
+/// Validates a message, with the checks in the same order as upstream. Encodes the message's user
+/// and system properties into `properties`, replacing its content.
 pub(super) fn validate_message(
     topic: &str,
     message: Message,
@@ -326,7 +327,8 @@ fn message_type_of(system: &SystemProperties) -> i32 {
     }
 }
 
-/// Encodes the system properties under their remoting names. `kind` is the [`message_type`].
+/// Encodes the system properties under their remoting names. `kind` is the [`message_type`]. A gRPC
+/// producer has no group, so `topic` serves as the producer group.
 #[inline]
 fn push_system_properties(
     properties: &mut Vec<u8>,
@@ -343,6 +345,8 @@ fn push_system_properties(
         .as_deref()
         .filter(|text| !has_control_char(text));
     let born_host = Some(&*system.born_host).filter(|text| !has_control_char(text));
+
+    // Text properties. `push_property` skips an empty value, so an absent field adds nothing.
     for (name, value) in [
         (property::UNIQ_KEY, Some(&*system.message_id)),
         (property::TAGS, system.tag.as_deref()),
@@ -357,6 +361,7 @@ fn push_system_properties(
         push_property(properties, name, value.unwrap_or_default().as_bytes());
     }
 
+    // Numeric properties. The recovery duration of a transaction is remoting's check immunity time.
     let immunity_seconds = match &system.orphaned_transaction_recovery_duration {
         Some(immunity) if is_half_message && immunity.seconds > 0 => Some(immunity.seconds),
         _ => None,
@@ -378,15 +383,17 @@ fn push_system_properties(
     }
 }
 
-/// Removes the reserved user properties, which a message has if an application consumes and resends
-/// it. Its tag and keys move to their own fields, unless those are set. Fails if a new message has
-/// one of the [`SENDER_OPTIONS`].
+/// Removes the user properties that have reserved names. A message has such properties if an
+/// application has consumed it and now resends it. A tag and keys among them move to their own
+/// fields, unless those are set.
+///
+/// Fails if a new message, one that has not been consumed, has one of the [`SENDER_OPTIONS`].
 #[cold]
 fn drop_reserved(
     user_properties: &mut BTreeMap<String, String>,
     system: &mut SystemProperties,
 ) -> Result<(), Status> {
-    // Brokers add this to every message.
+    // Brokers add `CLUSTER` to every stored message, so it shows that this one was consumed.
     let was_consumed = user_properties.contains_key(property::CLUSTER);
     if !was_consumed
         && let Some(name) = SENDER_OPTIONS
@@ -449,10 +456,11 @@ pub(super) fn accepted_message_types(attribute: Option<&str>) -> &'static [i32] 
     }
 }
 
-/// The delay in ms before each redelivery of a failed message, according to a group's retry policy;
-/// `None` if the delay levels apply (upstream `CustomizedRetryPolicy`, `ExponentialRetryPolicy`).
-/// Clients use the last delay for all further attempts.
-pub(super) fn retry_times(policy: &serde_json::Value) -> Option<Vec<i64>> {
+/// Returns the delay in ms before each redelivery of a failed message, according to a group's retry
+/// policy (upstream `CustomizedRetryPolicy`, `ExponentialRetryPolicy`). Clients use the last delay
+/// for all further attempts. Returns `None` if the policy lists no delays, so that the delay levels
+/// apply.
+pub(super) fn retry_delays_ms(policy: &serde_json::Value) -> Option<Vec<i64>> {
     const LONGEST_MS: f64 = 2.0 * 3_600_000.0;
 
     if policy["type"] != "EXPONENTIAL" {
@@ -471,6 +479,7 @@ pub(super) fn retry_times(policy: &serde_json::Value) -> Option<Vec<i64>> {
     let max = field("max", LONGEST_MS);
     let multiplier = field("multiplier", 2.0).max(1.0);
 
+    // Multiply the delay until it reaches the maximum.
     let mut delays = vec![field("initial", 5_000.0).min(max)];
     while let Some(last) = delays.last().filter(|last| **last < max)
         && delays.len() < MAX_RETRY_DELAYS

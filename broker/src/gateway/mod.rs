@@ -94,12 +94,12 @@ struct GrpcSessionTable {
 
 impl GrpcSessionTable {
     /// The caller's session, if it has one that is still open.
-    fn open(&self, call: &GrpcCallContext) -> Option<Arc<GrpcSession>> {
+    fn find_open(&self, call: &GrpcCallContext) -> Option<Arc<GrpcSession>> {
         let session = self.by_user.get(call.access_key())?.get(call.client_id())?;
         session.is_open().then(|| Arc::clone(session))
     }
 
-    fn all(&self) -> Vec<Arc<GrpcSession>> {
+    fn all_sessions(&self) -> Vec<Arc<GrpcSession>> {
         self.by_user
             .values()
             .flat_map(HashMap::values)
@@ -182,6 +182,8 @@ pub(crate) async fn serve(
         event_loop: gateway.broker.event_loop.clone(),
     };
 
+    // A new connection may begin with a PROXY protocol header that names the client, followed by a
+    // TLS handshake. If either fails, the connection is dropped.
     let tls = Arc::clone(&gateway.broker.node.tls);
     let proxies = gateway.broker.node.settings.trusted_proxies.clone();
     let accept = move |mut stream, peer| {
@@ -195,13 +197,14 @@ pub(crate) async fn serve(
     };
     let serving = grpc::serve(listener, accept, limits, Arc::clone(&gateway), stop.clone());
 
-    let renewing = async {
+    let ticking = async {
         while tokio::time::timeout(TICK, stop.cancelled()).await.is_err() {
             gateway.tick();
         }
 
-        // On shutdown, log who holds the remaining leases, so that the next master renews them.
-        for session in gateway.sessions.read().all() {
+        // On shutdown, write the holders of all new leases to the log, so that the next master goes
+        // on renewing these leases.
+        for session in gateway.sessions.read().all_sessions() {
             session.record_holder(usize::MAX);
             session.close();
         }
@@ -213,7 +216,7 @@ pub(crate) async fn serve(
         }
     };
 
-    tokio::join!(serving, renewing, tracing);
+    tokio::join!(serving, ticking, tracing);
 }
 
 /// A response that reports the outcome of the call in its `status` field.
@@ -245,7 +248,8 @@ fn answer<A: GrpcResponseWithStatus>(result: Result<A, Status>) -> A {
     }
 }
 
-/// The overall status of a call that has one status for each entry.
+/// The overall status of a call that has one status for each entry: the first status if all have
+/// the same code, and `MULTIPLE_RESULTS` otherwise. A call without entries is a bad request.
 fn combined_status<'a>(mut statuses: impl Iterator<Item = &'a Option<Status>>) -> Status {
     let Some(Some(first)) = statuses.next() else {
         return Status::new(code::BAD_REQUEST, "the request is empty");
@@ -312,6 +316,7 @@ impl GrpcGateway {
         Ok(session)
     }
 
+    /// Opens a session for the caller. Fails if the broker, or the caller's user, has too many.
     #[cold]
     fn open_session(
         &self,
@@ -325,7 +330,9 @@ impl GrpcGateway {
         }
 
         let mut sessions = self.sessions.write();
-        if let Some(session) = sessions.open(call) {
+
+        // A concurrent call of the same client may have opened the session already.
+        if let Some(session) = sessions.find_open(call) {
             return Ok(session);
         }
 
@@ -333,6 +340,8 @@ impl GrpcGateway {
             let text = "the broker has too many clients";
             return Err(Status::new(code::TOO_MANY_REQUESTS, text));
         }
+
+        // One user must not use up the sessions that other users need.
         let user_sessions = sessions
             .by_user
             .get(call.access_key())
@@ -354,15 +363,19 @@ impl GrpcGateway {
         let replaced = sessions.insert(call, Arc::clone(&session));
         drop(sessions);
 
-        // Renewing a closed session makes its leases expire soon.
+        // The caller's previous session is closed, but may still have leases. It is no longer in
+        // the table, so no tick will shorten them: do that now.
         if let Some(closed) = replaced {
             closed.renew();
         }
         Ok(session)
     }
 
-    /// The principal on whose behalf a request is forwarded to another broker. While access control
-    /// is being rolled out, that broker may already require a user although this one does not.
+    /// The principal on whose behalf a request is forwarded to another broker.
+    ///
+    /// While access control is being rolled out, the other broker may already require a user
+    /// although this one does not. The caller's signature is then verified here, so that the
+    /// request can be forwarded under the caller's user name.
     fn signer(&self, caller: &GrpcCaller) -> Principal {
         let has_unverified_signature =
             self.authorizer.is_none() && !caller.call.access_key().is_empty();
@@ -383,7 +396,7 @@ impl GrpcGateway {
 
     /// Converts a failed authentication to its gRPC error. A failed sign-in also gets a delay.
     #[cold]
-    fn refusal(&self, refused: RequestError) -> GrpcAuthenticationError {
+    fn authentication_error(&self, refused: RequestError) -> GrpcAuthenticationError {
         let mut error =
             GrpcAuthenticationError::from(Status::new(code::UNAUTHORIZED, refused.remark));
         if refused.is_failed_sign_in {
@@ -396,10 +409,10 @@ impl GrpcGateway {
 
     /// Does the periodic work of all sessions, and removes the closed ones.
     fn tick(&self) {
-        let sessions_to_tick = self.sessions.read().all();
+        let sessions_to_tick = self.sessions.read().all_sessions();
         sessions_to_tick.iter().for_each(|session| session.tick());
 
-        // A session may have been closed after its tick, with leases that still have to expire.
+        // A session may have been closed after its tick. Shorten its leases before it is dropped.
         let closed = self.sessions.write().take_closed();
         closed.iter().for_each(|session| session.renew());
     }
@@ -423,6 +436,7 @@ impl GrpcGateway {
             session.set_namespace(namespace);
         }
 
+        // Only a producer reports `publishing`, and only a consumer `subscription`.
         let mut reply = Settings {
             client_type: reported.client_type,
             request_timeout: reported.request_timeout,
@@ -491,17 +505,23 @@ impl GrpcGateway {
         for entry in entries {
             let group = Some(Resource::named(&group));
             let topic = entry.topic.clone();
-            authorizations.push(self.consumer(caller, request_code::HEART_BEAT, group, topic)?);
+            authorizations.push(self.authorize_consumer(
+                caller,
+                request_code::HEART_BEAT,
+                group,
+                topic,
+            )?);
         }
 
         let mut subscriptions = Vec::new();
         for (authorization, entry) in authorizations.iter().zip(entries) {
             subscriptions.push((authorization, filter_of(entry.expression.as_ref())));
         }
-        let kind = reply.client_type.unwrap_or_default();
-        session.join_group(&membership, kind, &subscriptions)?;
+        let client_type = reply.client_type.unwrap_or_default();
+        session.join_group(&membership, client_type, &subscriptions)?;
         session.heartbeat(principal).await?;
 
+        // Tell the consumer how to consume in this group.
         let subscription = reply.subscription.insert(Subscription::default());
         subscription.group = Some(Resource::named(&group));
         namespace::strip(client_namespace, &mut subscription.group);
@@ -516,12 +536,13 @@ impl GrpcGateway {
         Ok(())
     }
 
-    /// The delays after which a message is redelivered if a push consumer fails to process it.
+    /// The delays after which a message is redelivered if a push consumer fails to process it. They
+    /// come from the group's retry policy, or else from the broker's delay levels.
     fn consumer_backoff(&self, group: &str, call: &GrpcCallContext) -> RetryPolicy {
         let config = self.broker.metadata.groups.find(group);
         let group_delays_ms = config
             .as_ref()
-            .and_then(|config| messages::retry_times(&config.group_retry_policy));
+            .and_then(|config| messages::retry_delays_ms(&config.group_retry_policy));
         let delays_ms = group_delays_ms.unwrap_or_else(|| {
             let levels = self.broker.schedule.levels();
             (1..=levels.max())
@@ -533,7 +554,7 @@ impl GrpcGateway {
     }
 }
 
-/// Checks the signature of a call.
+/// Checks the signature of a call. `previous` is the principal of the caller's session, if any.
 fn verify(
     authorizer: &Authorizer,
     call: &GrpcCallContext,
@@ -546,7 +567,7 @@ fn verify(
     };
     let is_signed = |secret: &SigningKey| {
         let (text, signature) = call.signature();
-        secret.has_signed(text.as_bytes(), &signature)
+        secret.verify_raw(text.as_bytes(), &signature)
     };
     authorizer.authenticate(0, caller, is_signed, previous)
 }
@@ -568,7 +589,7 @@ impl grpc::MessagingService for GrpcGateway {
     type Caller = GrpcCaller;
 
     fn authenticate(&self, call: GrpcCallContext) -> Result<GrpcCaller, GrpcAuthenticationError> {
-        let session = self.sessions.read().open(&call);
+        let session = self.sessions.read().find_open(&call);
         if session.is_none() && call.client_id().is_empty() {
             let text = "the header x-mq-client-id is missing";
             return Err(Status::new(code::CLIENT_ID_REQUIRED, text).into());
@@ -578,7 +599,8 @@ impl grpc::MessagingService for GrpcGateway {
             None => Principal::unrestricted(call.peer()),
             Some(authorizer) => {
                 let previous = session.as_deref().map(GrpcSession::principal);
-                verify(authorizer, &call, previous).map_err(|refused| self.refusal(refused))?
+                verify(authorizer, &call, previous)
+                    .map_err(|refused| self.authentication_error(refused))?
             }
         };
 
@@ -597,8 +619,9 @@ impl grpc::MessagingService for GrpcGateway {
         let routing = async {
             let namespace = self.qualify(&caller, &mut request)?;
 
-            // The Java client tries the addresses in order, so it can be given all members of a
-            // group. Other clients rotate through them, or use only one.
+            // The Java client tries the addresses of a queue in order, so it can be given those of
+            // all members of a broker group, with the master first. Other clients rotate through
+            // the addresses or use only one, so they get only the master's.
             let lists_members = caller.call.language() == "JAVA";
             let topic = self.user_topic(request.topic)?;
             let mut message_queues = route::queues(
@@ -611,7 +634,7 @@ impl grpc::MessagingService for GrpcGateway {
             .await?;
 
             // A simple consumer polls one queue after the other, and would wait at every queue of
-            // an empty broker. So it gets one entry for each broker.
+            // an empty broker. So instead of single queues, it gets one entry for each broker.
             if caller
                 .session
                 .is_some_and(|session| session.is_simple_consumer())
@@ -640,18 +663,22 @@ impl grpc::MessagingService for GrpcGateway {
             let group = group_of(request.group)?;
             let topic = self.user_topic(request.topic)?;
 
-            // List only masters: no other member renews leases, and push consumers ask again every
-            // 5 s.
+            // List only masters, because no other member renews leases. After a failover, push
+            // consumers soon learn the new master: they repeat this call every 5 s.
+            let lists_members = false;
             let queues = route::queues(
                 &self.broker,
                 &self.endpoint_resolver,
                 &topic,
-                false,
+                lists_members,
                 request.endpoints,
             )
             .await?;
 
-            let assigns_single_queues = self.is_ordered(&group) && !self.is_bound(&group, &topic);
+            // An ordered group consumes each queue separately, unless it is bound to the lite
+            // topics of this topic. All other groups pop from any queue of a broker.
+            let assigns_single_queues =
+                self.is_ordered(&group) && !self.consumes_lite_topics(&group, &topic);
             let assigned = route::assigned(queues, assigns_single_queues);
 
             if assigned.is_empty() {
@@ -700,7 +727,8 @@ impl grpc::MessagingService for GrpcGateway {
         if let Some(session) = caller.session {
             session.close();
             session.end_lite_subscriptions();
-            // Shortens the leases, so that other consumers soon get the unprocessed messages.
+            // For a closed session, this shortens the leases, so that other consumers soon get the
+            // unprocessed messages.
             session.renew();
         }
         answer(Ok(NotifyClientTerminationResponse::default()))
@@ -717,6 +745,7 @@ impl grpc::MessagingService for GrpcGateway {
             return SendMessageResponse { status, entries };
         }
 
+        // Sending consumes the messages, so their trace records are prepared first.
         let traced = self.tracer(&caller).map(|tracer| {
             let records = tracer.sending(&request.messages);
             (tracer, records)
@@ -833,13 +862,19 @@ impl grpc::MessagingService for GrpcGateway {
         })
     }
 
+    /// Serves the client's long-lived telemetry stream. The client reports its settings on it. The
+    /// returned stream carries the broker's replies, merged with the commands that the broker sends
+    /// on its own, such as transaction checks.
     async fn telemetry(
         self: Arc<Self>,
         caller: GrpcCaller,
         mut reports: GrpcRequestStream,
     ) -> Result<grpc::TelemetryCommandStream, GrpcError> {
         let refuse = |status: Status| GrpcError::invalid_argument(status.message);
-        let memory = self
+
+        // The call's headers stay in memory until the stream ends, so they are charged to the
+        // budget.
+        let header_memory = self
             .broker
             .node
             .memory
@@ -849,12 +884,14 @@ impl grpc::MessagingService for GrpcGateway {
             })?;
         let session = self.session(&caller).map_err(refuse)?;
 
-        let (commands, queued_commands) = mpsc::channel(MAX_QUEUED_COMMANDS);
+        let (command_sender, queued_commands) = mpsc::channel(MAX_QUEUED_COMMANDS);
         // Without a buffer, the next report is read only after the client has taken the previous
         // reply.
-        let (mut reply, replies) = mpsc::channel(0);
-        session.attach(commands.clone());
+        let (mut reply_sender, replies) = mpsc::channel(0);
+        session.attach(command_sender.clone());
 
+        // Reply to each report of settings, until the client disconnects or its settings are
+        // refused.
         runtime::task::spawn(async move {
             while let Ok(Some(report)) = reports.next::<TelemetryCommand>().await {
                 // Only settings matter. The client's responses to other commands are ignored.
@@ -872,13 +909,13 @@ impl grpc::MessagingService for GrpcGateway {
                     settings: Some(settings),
                     ..TelemetryCommand::default()
                 });
-                if reply.send(command).await.is_err() || is_refused {
+                if reply_sender.send(command).await.is_err() || is_refused {
                     break;
                 }
             }
 
-            session.detach(&commands);
-            drop(memory);
+            session.detach(&command_sender);
+            drop(header_memory);
         });
 
         Ok(futures::stream::select(replies, queued_commands).boxed())

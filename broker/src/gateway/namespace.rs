@@ -94,14 +94,15 @@ impl GrpcGateway {
         caller: &GrpcCaller,
         request: &mut impl NamesResources,
     ) -> Result<Option<Namespace>, Status> {
-        // If namespaces are ignored, only a warning is logged. For that it is enough to inspect a
-        // client's calls until it has a session.
+        // A broker that ignores namespaces only logs a warning about them. A client's first calls
+        // are enough for that warning, so the check is skipped once the client has a session.
         if !self.separates_namespaces && caller.session.is_some() {
             return Ok(None);
         }
         self.qualify_resources(caller, request.resources().collect())
     }
 
+    /// The slow path of [`Self::qualify`].
     #[cold]
     fn qualify_resources(
         &self,
@@ -109,6 +110,8 @@ impl GrpcGateway {
         resources: Vec<(ResourceKind, &mut Resource)>,
     ) -> Result<Option<Namespace>, Status> {
         let refuse = |error: NamespaceError| Status::new(code::BAD_REQUEST, error.to_string());
+
+        // A client may name its namespace in each resource and in the headers of the call.
         let namespaces = || {
             resources
                 .iter()

@@ -32,8 +32,10 @@ impl AccessControlledRequest for PublishAclRequest<'_> {
     }
 }
 
-/// The lite topic or message group that determines the queue of a message. A half message has no
-/// order key, because its client ends the transaction at the broker to which it sent the message.
+/// The lite topic, or else the message group, that determines the queue of a message.
+///
+/// A transactional message has no order key, so it is never routed to another broker group: its
+/// client ends the transaction at the broker to which it sent the message.
 fn order_key(message: &Message) -> Option<&str> {
     let system = message.system_properties.as_ref()?;
     let keys = [&system.lite_topic, &system.message_group];
@@ -41,14 +43,16 @@ fn order_key(message: &Message) -> Option<&str> {
     (system.message_type != message_type::TRANSACTION).then_some(key.as_str())
 }
 
-/// The queue id of a message within the broker group that owns it.
+/// The queue id of a message within the broker group that owns it. `None` if the message is not
+/// routed by an order key, or if no queue is writable.
 #[inline]
 pub(super) fn queue_id(queues: Option<&OrderTopicQueueCounts>, message: &Message) -> Option<i32> {
     Some(queues?.owner(order_key(message)?)?.1)
 }
 
 impl GrpcGateway {
-    /// The topic of these messages, if one of them may belong to another broker group.
+    /// The topic of these messages, if one of them may belong to another broker group. That is the
+    /// case if a message has an order key and the topic has a queue layout for ordered messages.
     #[inline]
     pub(super) fn placed_topic(&self, messages: &[Message]) -> Option<Arc<Topic>> {
         let keyed_message = messages
@@ -72,6 +76,9 @@ impl GrpcGateway {
         messages: Vec<Message>,
     ) -> Result<Vec<SendResultEntry>, Status> {
         let count = messages.len();
+
+        // The owners follow from the queue counts of all broker groups, so wait until these are
+        // known.
         let prepared = async {
             caller
                 .principal
@@ -91,7 +98,9 @@ impl GrpcGateway {
             ]);
         };
 
-        // Partition the messages by owner, and remember their indexes in the request.
+        // Partition the messages by owner, and remember their indexes in the request. A message
+        // without an order key stays in this group. The owner is `None` if no group has a writable
+        // queue.
         let own_group = self.broker.node.name();
         let mut batches: BTreeMap<Option<&str>, (Vec<usize>, Vec<Message>)> = BTreeMap::new();
         for (index, message) in messages.into_iter().enumerate() {
@@ -104,6 +113,7 @@ impl GrpcGateway {
             batch.push(message);
         }
 
+        // Send one batch to each owner, and put its results at the remembered indexes.
         let mut entries = vec![SendResultEntry::default(); count];
         for (owner, (indexes, batch)) in batches {
             let result = match owner {
@@ -145,9 +155,12 @@ impl GrpcGateway {
         Ok(sending.await)
     }
 
-    /// Waits for the round of [`crate::layout`] that the first use of the topic has triggered,
-    /// or for a new round if the queue counts are still unknown. Returns the topic as it is
-    /// afterwards.
+    /// Waits until the topic's queue counts have been fetched from the other broker groups, and
+    /// returns the updated topic.
+    ///
+    /// [`crate::placement`] fetches the counts in rounds. The first use of a topic requests a
+    /// round, which all calls wait for. As long as the counts are unknown, each call requests
+    /// another round.
     pub(super) async fn after_first_round(&self, topic: Arc<Topic>) -> Result<Arc<Topic>, Status> {
         let topics = &self.broker.metadata.topics;
         let rounds = &topics.order_layout_sync_tracker;

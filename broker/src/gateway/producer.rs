@@ -59,7 +59,8 @@ thread_local! {
 struct PendingSend {
     response_entry_index: usize,
     durability: DurabilityRequirement,
-    /// `SUCCESS`, or the code that reports that no slave has the message.
+    /// `SUCCESS`, or the code with which the send fails although the message is stored, for example
+    /// because no slave has it.
     response_code: i32,
     bytes: usize,
     /// Set if the name servers may not know the topic yet.
@@ -106,7 +107,8 @@ impl From<GrpcSendError> for Status {
 
 /// The state of a call that may have to wait for a quota.
 struct GrpcSendThrottle {
-    /// Blocks later sends until this one is appended; see [`GrpcSession::throttle_queue`].
+    /// The lock of [`GrpcSession::throttle_queue`]. It holds up the client's later sends to the
+    /// topic until this one is appended or forwarded.
     turn: Option<OwnedMutexGuard<()>>,
     deadline: Instant,
     /// Whether the quota has already been charged for this call.
@@ -166,8 +168,8 @@ impl GrpcGateway {
         }
     }
 
-    /// Stores messages in this broker's group, subject to quotas. `queues` has the queue counts of
-    /// all broker groups if they determine the queue of a message.
+    /// Stores messages in this broker's group, subject to quotas. If the messages are routed by
+    /// their order keys, `queues` has the topic's queue counts on all broker groups.
     pub(super) async fn send_to_own_group(
         &self,
         caller: &GrpcCaller,
@@ -232,6 +234,9 @@ impl GrpcGateway {
             deadline,
             is_charged: false,
         };
+
+        // If the quota defers the call, `store` has charged it but appended nothing. Sleep for the
+        // delay, and then repeat the call as already charged.
         loop {
             let stored = self.store(
                 caller,
@@ -253,8 +258,10 @@ impl GrpcGateway {
         }
     }
 
-    /// Reserves memory for messages that wait for a quota. Takes only spare memory, and only a
-    /// little for each client, so that a throttled client does not slow down others.
+    /// Reserves memory for messages that wait for a quota. Uses only spare memory, and at most
+    /// [`MAX_THROTTLED_BYTES`] for each client, so that a throttled client does not slow down
+    /// others. A client's first waiting call may exceed that limit. Returns `None` if there is no
+    /// room.
     fn reserve_for_throttling<'a>(
         &self,
         session: &'a GrpcSession,
@@ -274,6 +281,10 @@ impl GrpcGateway {
     }
 
     /// Appends the messages, or forwards them to the master, and waits until they are durable.
+    /// Returns one entry for each message.
+    ///
+    /// `queues` has the queue counts by which the messages were routed to this broker group, if
+    /// any. `throttle` is set if the call may have to wait for a quota.
     async fn store(
         &self,
         caller: &GrpcCaller,
@@ -284,13 +295,18 @@ impl GrpcGateway {
     ) -> Result<Vec<SendResultEntry>, GrpcSendError> {
         let broker = &self.broker;
         let received_at = Instant::now();
+
+        // Find the master: `link` is `None` if it is this broker. Any other broker may have to wait
+        // for a master, and charges the messages to the memory budget for that time.
         let may_wait_for_master = !is_serving_master(broker);
         let _memory = may_wait_for_master
             .then(|| self.reserve_for_wait(&messages))
             .transpose()?;
         let link = self.master_link(session, ForwardPolicy::Always).await?;
 
-        // If the call has waited, the queue layout that routed it here may have become stale.
+        // If the call has waited, its routing may be stale: the topic has got a queue layout since,
+        // or its queue counts have changed during the throttling. Fail the call, so that the
+        // client's retry is routed again.
         let is_throttled = throttle.is_some();
         let may_have_waited = may_wait_for_master || is_throttled;
         let is_layout_stale = |topic: Arc<Topic>| {
@@ -302,6 +318,7 @@ impl GrpcGateway {
         }
 
         if let Some(link) = link {
+            // A forwarded call waits for no quota here, so the next send may have its turn.
             drop(throttle.map(|throttle| throttle.turn.take()));
             let sending = self.send_all_to_master(&link, session, caller, queues, messages);
             return Ok(Box::pin(sending).await);
@@ -316,10 +333,13 @@ impl GrpcGateway {
         // The order is now fixed in the log, so the next send may have its turn.
         drop(throttle.map(|throttle| throttle.turn.take()));
 
+        // Write the log, and wait for each message to become durable. The entries already report
+        // success, so only those of failed messages are replaced.
         let bytes = batch.pending.iter().map(|send| send.bytes).sum();
         let _in_flight = InFlightBytesGuard::count(&session.in_flight_bytes, bytes);
         self.group_commit.write().await;
         for mut send in batch.pending {
+            // If the send has created its topic, the topic must be durable too.
             if let Some(topic) = &send.unregistered_topic {
                 match Box::pin(wait_for_new_topic(broker, topic)).await {
                     Some(end) => {
@@ -338,6 +358,8 @@ impl GrpcGateway {
             batch.entries[send.response_entry_index] = failed(error.into());
         }
 
+        // Hold back rejections that are due to a handover until this broker is no longer the
+        // master, so that the client's immediate retry can be forwarded to the new one.
         if batch.is_handing_over && broker.node.elects_master() {
             let mut roles = broker.node.role.subscribe();
             let demoted = roles.wait_for(|role| role.role != ReplicaRole::Master);
@@ -368,6 +390,9 @@ impl GrpcGateway {
 
         for message in messages {
             let index = batch.entries.len();
+
+            // Only the first message that is appended can be deferred. The others follow it without
+            // a delay.
             let mode = if batch.pending.is_empty() {
                 first_mode
             } else {
@@ -414,13 +439,15 @@ impl GrpcGateway {
         let mut messages = messages.into_iter();
 
         loop {
-            // Forwarding copies a message. While the link is congested, only one is in flight.
+            // Forwarding copies a message. To limit the copies, only one message is in flight while
+            // the link is congested; otherwise all are sent at once.
             while (responses.is_empty() || !link.is_congested())
                 && let Some(message) = messages.next()
             {
                 responses.push_back(self.send_to_master(link, session, principal, queues, message));
             }
 
+            // Wait for the oldest response. If there is none, all messages are done.
             entries.push(match responses.pop_front() {
                 Some(Ok(response)) => response.await.unwrap_or_else(failed),
                 Some(Err(status)) => failed(status),
@@ -446,6 +473,7 @@ impl GrpcGateway {
             )
         })?;
 
+        // The producer group of a gRPC client is its topic.
         let ending = caller.principal.authorize(EndTransactionRequest {
             producer_group: topic.clone(),
             topic: Some(topic),
@@ -458,12 +486,15 @@ impl GrpcGateway {
             },
         })?;
 
+        // Unless this broker is the master, forward the decision.
         if let Some(link) = self.master_link(&session, ForwardPolicy::Always).await? {
             let command = end_transaction_command(&ending);
             self.ask_master(&link, &caller.principal, command).await?;
             return Ok(EndTransactionResponse::default());
         }
 
+        // End the transaction on this task if its half message is in memory, and otherwise on a
+        // thread that may read from disk.
         let in_memory = {
             let appender = MessageAppender {
                 broker,
@@ -500,6 +531,7 @@ impl GrpcGateway {
             check_type(&self.broker.node.config(), &topic, message_type::DELAY)?;
         }
 
+        // Without a link, this broker is the master and recalls the message itself.
         let message_id = match self.master_link(&session, ForwardPolicy::Always).await? {
             None => recall(&self.broker, request).await?,
             Some(link) => {
@@ -519,8 +551,9 @@ impl GrpcGateway {
     }
 }
 
-/// Whether a message was rejected because of a handover: the broker is unavailable, and none of the
-/// other causes applies.
+/// Whether a message was rejected because the master is handing over its role. A handover has no
+/// status code of its own, so this rules out the other causes of `HA_NOT_AVAILABLE`: a store that
+/// is not writable, too few replicas in sync, and a shutdown without a successor.
 fn is_due_to_handover(broker: &BrokerState, rejection: &Status) -> bool {
     rejection.code == code::HA_NOT_AVAILABLE
         && broker.store.writable().is_ok()
@@ -620,7 +653,9 @@ pub(super) fn check_message(
     Ok(validated)
 }
 
-/// Validates and appends one message. `entry_index` is its index in the request.
+/// Validates and appends one message. Returns its response entry, which reports success, and what
+/// must become durable before that entry is sent. `entry_index` is the message's index in the
+/// request.
 fn append(
     appender: &MessageAppender<'_>,
     session: &Arc<GrpcSession>,
@@ -634,7 +669,7 @@ fn append(
     let topic_name = topic_of(message.topic.take())?;
     let queue_id = owner::queue_id(queues, &message);
 
-    // Light queues are not in the topic table.
+    // Light queues are not in the snapshot of the topic table, so they need a second lookup.
     let light_queue;
     let topic = match appender.topics.get(&topic_name) {
         Some(topic) => topic,
@@ -678,6 +713,8 @@ fn append(
             .map_err(|rejection| record_rejection(broker, &topic_name, rejection))?;
         drop(request);
 
+        // The transaction id tells the broker where the half message is when the client ends the
+        // transaction.
         let is_half_message = validated.message_type == message_type::TRANSACTION;
         let transaction = is_half_message.then(|| TransactionId {
             phy_offset: stored.appended.phy_offset.cast_signed(),

@@ -33,8 +33,12 @@ pub(super) fn for_client(
     };
 
     if is_node(language) {
-        // This client ignores a list of delays, and would retry immediately.
+        // The Node.js client ignores a list of delays and would retry immediately, so it gets an
+        // exponential policy that approximates the list.
         let (initial, max, multiplier) = exponential_fit(&Vec::from_iter(delays_ms), max_retries);
+
+        // Old versions read the `seconds` field as milliseconds, so they get the milliseconds in
+        // that field.
         let version_numbers = version.split('.').map_while(|n| n.parse::<u32>().ok());
         let reads_seconds_as_millis = version_numbers.le(NODE_READS_SECONDS_AS_MILLIS);
         let encode = if reads_seconds_as_millis {
@@ -50,7 +54,7 @@ pub(super) fn for_client(
         });
     } else {
         let encode = |ms| match language {
-            // This client drops fractions of a second, so round up.
+            // The Python client drops fractions of a second, so round up.
             "PYTHON" => seconds((ms + 999) / 1_000),
             _ => duration(ms),
         };
@@ -75,6 +79,7 @@ fn exponential_fit(delays_ms: &[i64], max_retries: i32) -> (i64, i64, f32) {
     let initial = retry_delays().next().map_or(1, |first| (*first).max(1));
     let max = retry_delays().fold(initial, |max, delay| max.max(*delay));
 
+    // Try the multipliers from 1.0 upwards, in steps of a tenth.
     let list_total = retry_delays().sum::<i64>() as f64;
     let exponential_total = |tenths: u16| -> f64 {
         let next = |delay: &f64| Some((delay * f64::from(tenths) / 10.0).min(max as f64));

@@ -31,8 +31,8 @@ pub(super) struct EndpointResolver {
 /// The queues of a topic on all masters, in a stable order.
 ///
 /// If `lists_members` is set and this broker's group elects its master, the queues of that group
-/// have the addresses of all its members. `requested` has the endpoints to which the client says
-/// that it connects.
+/// have the addresses of all its members. `requested` has the endpoints through which the client
+/// says that it has reached this broker.
 pub(super) async fn queues(
     broker: &BrokerState,
     resolver: &EndpointResolver,
@@ -40,6 +40,7 @@ pub(super) async fn queues(
     lists_members: bool,
     requested: Option<Endpoints>,
 ) -> Result<Vec<MessageQueue>, Status> {
+    // Prefer the route from the name servers. Without one, list only this broker.
     let local_topic = broker.metadata.topics.get(topic);
     let registered_route = broker.routes.grpc_route(topic).await;
     let (route, grpc_ports) = match (registered_route, &local_topic) {
@@ -48,7 +49,8 @@ pub(super) async fn queues(
         (None, None) => return Err(super::topic_not_found(topic)),
     };
 
-    // Only the brokers that have the topic know its message type, and they check it themselves.
+    // Only a broker that has the topic knows its message type. If the type is unknown here or is
+    // not checked, advertise all types ("MIXED"); the broker that gets a message still checks it.
     let type_attribute = match &local_topic {
         Some(local_topic) if broker.node.config().enable_topic_message_type_check => {
             let attributes = &local_topic.config.attributes;
@@ -64,14 +66,16 @@ pub(super) async fn queues(
     let config = broker.node.config();
     let own_address = broker.node.address();
 
-    // The client's own endpoint is echoed only if it must lead to this broker. With several
-    // addresses or brokers, it is unknown which address leads where.
+    // With `useEndpointPortFromRequest`, this broker is listed under the endpoint that the client
+    // has used. That requires a single address and a single broker group; otherwise it is unknown
+    // which address leads to which broker.
     let echoed_endpoints = requested.filter(|requested| {
         config.use_endpoint_port_from_request
             && requested.addresses.len() == 1
             && route.broker_datas.len() == 1
     });
 
+    // Maps a broker's remoting address to the gRPC endpoints at which this client can reach it.
     let resolve = |address: &str| {
         let grpc_port = if address != own_address {
             grpc_ports.get(address).copied()
@@ -89,6 +93,7 @@ pub(super) async fn queues(
         }
     };
 
+    // In a group that elects its master, the other members forward calls to the master.
     let elects_master = broker.node.elects_master();
     let forwarding_group = (lists_members && elects_master).then(|| broker.node.name());
     let message_types = messages::accepted_message_types(type_attribute);
@@ -145,6 +150,7 @@ fn queues_of_route(
             continue;
         };
 
+        // As in remoting, the ids below `readable` can be read, and those below `writable` written.
         let count = |is_allowed: bool, count: i32| if is_allowed { count } else { 0 };
         let readable = count(perm::is_readable(data.perm), data.read_queue_nums);
         let writable = count(perm::is_writable(data.perm), data.write_queue_nums);
@@ -187,7 +193,8 @@ fn group_endpoints(
         .filter_map(|(_, address)| resolve(address));
     let mut endpoints = reachable.next()?;
 
-    // A list has a single scheme, and clients reject a list of host names.
+    // `Endpoints` has one scheme for all its addresses, and clients reject a list of several host
+    // names. So add only IP addresses of the same kind as the first one.
     let kind = endpoints.scheme;
     let others = reachable.filter(|other| other.scheme == kind && kind != scheme::DOMAIN_NAME);
     endpoints
@@ -221,14 +228,15 @@ fn endpoints(address: &str) -> Option<Endpoints> {
     })
 }
 
-/// The queues that the members of a consumer group read: one entry for each broker with the id -1
-/// (any queue), or every single queue if the group is ordered.
-pub(super) fn assigned(queues: Vec<MessageQueue>, is_ordered: bool) -> Vec<MessageQueue> {
+/// The readable queues that the members of a consumer group pop from. If `lists_single_queues` is
+/// set, each queue has its own entry. Otherwise each broker has one entry with the id -1 (any
+/// queue).
+pub(super) fn assigned(queues: Vec<MessageQueue>, lists_single_queues: bool) -> Vec<MessageQueue> {
     let is_readable = |queue: &MessageQueue| {
         [permission::READ, permission::READ_WRITE].contains(&queue.permission)
     };
     let mut assigned: Vec<MessageQueue> = queues.into_iter().filter(is_readable).collect();
-    if !is_ordered {
+    if !lists_single_queues {
         assigned.dedup_by(|a, b| a.broker == b.broker);
         for queue in &mut assigned {
             queue.id = -1;
@@ -239,9 +247,9 @@ pub(super) fn assigned(queues: Vec<MessageQueue>, is_ordered: bool) -> Vec<Messa
 
 /// Adapts the broker name of an assigned queue to the client's language.
 ///
-/// The Node.js client, which calls itself `HTTP`, keeps the first address of a queue until the
-/// queue id or broker name changes, and so would never follow a new master. Its broker names
-/// therefore contain the address.
+/// The Node.js client keeps the first address of a queue until the queue id or broker name changes,
+/// and so would never follow a new master. For this client, the address is therefore appended to
+/// the broker name.
 pub(super) fn named_for(language: &str, mut queue: MessageQueue) -> MessageQueue {
     if is_node(language)
         && let Some(broker) = &mut queue.broker

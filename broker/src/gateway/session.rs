@@ -50,11 +50,11 @@ const RENEWED_FOR_MS: i64 = 3 * 3_600_000;
 /// The leases of a client that has disconnected expire after this time.
 const DISCONNECTED_LEASE_MS: i64 = 1_000;
 /// The delay between a push consumer's pop and the log record that names it as the holder of the
-/// leases. The actual delay is between this and twice this.
+/// leases. A batch waits for at least this time, and at most for twice this time.
 ///
-/// The response must have been sent by then. Otherwise, if the broker failed, the next master would
-/// renew the leases for hours for a client that never got the messages. Most messages are
-/// acknowledged sooner anyway.
+/// The pop's response must have been sent before the record is written. Otherwise, if the broker
+/// failed, the next master would renew the leases for hours for a client that never got the
+/// messages. Most messages are acknowledged within the delay, and need no record at all.
 const HOLDER_RECORD_DELAY: Duration = Duration::from_millis(50);
 /// Interval of [`GrpcSession::tick`].
 pub(super) const TICK: Duration = Duration::from_secs(5);
@@ -202,8 +202,8 @@ pub(super) struct GrpcSession {
     language: LanguageCode,
     client_version: i32,
     namespace: OnceLock<Namespace>,
-    /// Cleared while [`Self::pub_sub_settings`] is locked, so that nothing is registered
-    /// afterwards.
+    /// Cleared only while [`Self::pub_sub_settings`] is locked. Registrations check this flag under
+    /// the same lock, so none can follow the closing of the session.
     is_open: AtomicBool,
     /// Bytes of the client's send requests that await their response.
     pub(super) in_flight_bytes: AtomicUsize,
@@ -213,7 +213,8 @@ pub(super) struct GrpcSession {
     /// it.
     throttle_queues: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
     pub(super) forwarder: Mutex<ClientForwarder>,
-    /// Whether [`Self::forwarder`] may have a link. If not, a master need not lock it.
+    /// Whether [`Self::forwarder`] may have a link. While this is false, a master skips locking the
+    /// forwarder.
     pub(super) has_forwarded_to_master: AtomicBool,
     /// Keeps the client's lite subscription changes in order. The Node.js client sends the next
     /// change without waiting for the first.
@@ -321,8 +322,8 @@ impl GrpcSession {
         &self.principal
     }
 
-    /// From now on, commands strip this namespace from topic names. Only the first call takes
-    /// effect.
+    /// Sets the namespace that is stripped from the topic names in commands to the client. Only the
+    /// first call takes effect.
     pub(super) fn set_namespace(&self, namespace: &Namespace) {
         self.namespace.get_or_init(|| namespace.clone());
     }
@@ -359,8 +360,8 @@ impl GrpcSession {
         current.take_if(|current| current.same_receiver(commands));
     }
 
-    /// Charges a transaction check to the memory budget until the client reads it. That may take
-    /// long, so only spare memory is used. Returns `None` if there is none.
+    /// Charges a transaction check to the memory budget until the client reads it. The client may
+    /// take long to do so, so only spare memory is used. Returns `None` if there is not enough.
     fn reserve_for_check(
         &self,
         mut command: TelemetryCommand,
@@ -371,8 +372,8 @@ impl GrpcSession {
         let pool = &self.broker.node.memory.responses;
         let bytes = record_bytes.max(body.len());
         if bytes > SMALL_CHECK_BYTES {
-            // Ask for at most a quarter of the pool, or a very large message would never be
-            // checked.
+            // Require at most a quarter of the pool to be spare, and then charge the full size.
+            // Otherwise a very large message would never be checked.
             let mut memory = pool.try_reserve_spare(bytes.min(pool.limit() / 4))?;
             memory.resize(bytes);
             *body = memory.attach(std::mem::take(body));
@@ -402,6 +403,7 @@ impl GrpcSession {
             return None;
         }
 
+        // A quota applies, so create the lock. Also drop the entries that no send uses any more.
         let queue = Arc::default();
         queues.retain(|_, queue| queue.strong_count() > 0);
         queues.insert(topic.to_owned(), Arc::downgrade(&queue));
@@ -469,8 +471,9 @@ impl GrpcSession {
         Ok(())
     }
 
-    /// Sets the group and adds subscriptions. Fails without a change if the registration memory has
-    /// no room for them.
+    /// Sets the client's group and adds subscriptions. Topics beyond [`MAX_TOPICS`] are ignored,
+    /// and so is the whole call if the session is closed. Fails without a change if the
+    /// registration memory has no room.
     fn admit(
         &self,
         settings: &mut PubSubSettings,
@@ -482,7 +485,8 @@ impl GrpcSession {
             return Ok(());
         }
 
-        // Work on a copy until the memory is granted.
+        // Merge the new filters into a copy, because `settings` must not change until the memory is
+        // granted.
         let mut merged: BTreeMap<_, _> = settings.filters().collect();
         let mut changed = Vec::new();
         for (request, filter) in added {
@@ -536,7 +540,7 @@ impl GrpcSession {
     ) -> Result<(), RequestError> {
         self.register(principal)?;
         if !self.broker.is_metadata_published() {
-            // If this fails, the next heartbeat recreates what was lost.
+            // If publishing fails, the next heartbeat creates the retry topic again.
             let _ = self
                 .broker
                 .publish_metadata(MetadataAckLevel::Appended)
@@ -578,6 +582,8 @@ impl GrpcSession {
     /// arrive.
     pub(super) fn track_leases(self: &Arc<Self>, job: &ValidatedPopRequest, popped: &PopResult) {
         let mut unrecorded = self.batches_awaiting_first_renewal.lock();
+
+        // The task runs for as long as this queue has batches.
         let has_task = !unrecorded.is_empty();
         unrecorded.extend(popped.batches.iter().map(|part| AutoRenewedPopBatch {
             group: job.group.clone(),
@@ -590,6 +596,8 @@ impl GrpcSession {
             return;
         }
 
+        // Each round records only the batches that were queued before its sleep, so that every
+        // batch waits for the full delay.
         let session = Arc::clone(self);
         let mut count = unrecorded.len();
         drop(unrecorded);
@@ -601,9 +609,9 @@ impl GrpcSession {
         });
     }
 
-    /// Logs the client as the holder of the oldest `count` of its new batches, unless they are
-    /// already acknowledged. From then on their leases are renewed, even by another master. Returns
-    /// how many batches remain to be recorded.
+    /// Writes to the log that the client holds the oldest `count` of its new batches, except those
+    /// that are already acknowledged. From then on their leases are renewed, even by another
+    /// master. Returns how many batches remain to be recorded, or 0 if the session is closed.
     pub(super) fn record_holder(&self, count: usize) -> usize {
         let broker = &*self.broker;
         if !self.is_open() {
@@ -643,14 +651,16 @@ impl GrpcSession {
         let is_open = self.is_open();
         let mut encoder = PopLeaseRecordEncoder::default();
 
-        // Adopt the leases that the log attributes to this client, for example after a failover.
+        // Adopt the leases that the log attributes to this client, for example after a failover. A
+        // closed session also takes its newest batches, so that their leases are shortened too.
         let mut adopted = broker.pop_leases.claim(self.auto_renew_consumer_id);
         if !is_open {
             adopted.extend(self.batches_awaiting_first_renewal.lock().drain(..));
         }
         let mut batches = self.auto_renewed_batches.lock();
         if !adopted.is_empty() {
-            // The session has some of them already if this broker was the master before.
+            // If this broker was the master before, the session already has some of the adopted
+            // batches, so remove the duplicates.
             batches.append(&mut adopted);
             batches.sort_unstable();
             batches.dedup_by(|a, b| {
@@ -658,12 +668,15 @@ impl GrpcSession {
             });
         }
 
-        // Keep a batch for as long as it needs further renewals.
+        // Renew the leases that are due, or shorten all if the session is closed. A batch stays in
+        // the list only if it will need another renewal.
         batches.retain_mut(|held| {
             let is_due = held.invisible_until_ms <= now + RENEW_BEFORE_MS;
             if is_open && !is_due {
                 return true;
             }
+
+            // The client has had the batch for too long, so let its lease expire.
             if is_open && now - held.batch.pop_time > RENEWED_FOR_MS {
                 return false;
             }
@@ -705,6 +718,7 @@ impl GrpcSession {
     }
 }
 
+/// The remoting form of a subscription. Only a tag filter such as `a || b` has a set of tags.
 fn subscription((topic, (kind, expression)): (&str, (&str, &str))) -> SubscriptionData {
     let is_tags = kind == "TAG" && expression != "*";
     let tags: BTreeSet<String> = expression

@@ -35,8 +35,8 @@ use crate::request_error::RequestError;
 const LINGER: Duration = Duration::from_millis(100);
 /// The size limit of the buffer. As many bytes again may be in flight to the log.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
-/// A trace message of this size takes no more records. Its keys are also part of its body, so this
-/// ensures that they fit into the properties of a message.
+/// No more records are added to a trace message of this size. Its keys also occur in its body, so
+/// limiting the body ensures that the keys fit into the properties of a message.
 const FULL_MESSAGE_BYTES: usize = 16 << 10;
 /// Most messages of one call that are traced.
 const MAX_RECORDS_PER_CALL: usize = 1_024;
@@ -87,6 +87,8 @@ impl TraceBuffer {
         let line = record.encode();
         self.bytes += line.len();
         message.body += &line;
+
+        // Tools search for traces by the id and the keys of the traced message.
         for text in [&record.msg_id, &record.keys].map(|text| field_text(text)) {
             for key in text.split_whitespace() {
                 self.bytes += size_of::<String>() + key.len();
@@ -143,6 +145,8 @@ impl MessageTracer {
                 self.has_records.notified().await;
                 tokio::time::sleep(LINGER).await;
                 let drop_reason = self.flush(group_commit).await;
+
+                // Warn only when dropping begins, not at every flush.
                 if !was_dropping && let Some(reason) = &drop_reason {
                     tracing::warn!(reason, "message traces of gRPC clients are dropped");
                 }
@@ -172,9 +176,11 @@ impl MessageTracer {
         drop_reason
     }
 
+    /// Appends a trace message to this broker's log. The caller must write the log.
     fn append(&self, message: &TraceMessage) -> Result<(), PutError> {
         let broker = &*self.broker;
-        // Otherwise the traces of rejected sends would keep growing the log of a read-only broker.
+        // A read-only broker stores no traces. Otherwise the traces of the sends that it rejects
+        // would keep growing its log.
         if !perm::is_writable(broker.node.config().broker_permission) {
             return Err(PutError::Busy("brokerPermission forbids writes"));
         }
@@ -204,6 +210,7 @@ impl MessageTracer {
         Ok(())
     }
 
+    /// Forwards trace messages to the master of this broker's group, on behalf of their clients.
     async fn send_to_master(&self, messages: Vec<TraceMessage>) -> Result<(), RequestError> {
         let broker = &self.broker;
         let links = &self.master_connections;

@@ -65,6 +65,7 @@ pub(super) fn backlogs(broker: &BrokerState, pairs: Vec<(String, String)>) -> Ve
             continue;
         }
 
+        // A group that pops also has a backlog in its pop retry topics. Each gets its own row.
         let is_popped = broker.pop_leases.find(&group, &topic).is_some();
         let sources: &[PopSourceTopicKind] = if is_popped {
             &[
@@ -82,6 +83,8 @@ pub(super) fn backlogs(broker: &BrokerState, pairs: Vec<(String, String)>) -> Ve
                 continue;
             };
 
+            // Reading an age may need the disk, so ages are left out once the time budget is used
+            // up.
             let stored_topic = source.topic(&group, &topic);
             let age = |message: OldestMessage| {
                 if broker.node.clock.monotonic() < deadline {
@@ -118,11 +121,12 @@ fn of_lite_topics(broker: &BrokerState, group: String) -> Option<ConsumerLag> {
     })
 }
 
-/// Finds the oldest of several messages in different queues of a topic, by their log position.
+/// Tracks the oldest of several messages in different queues of a topic: the one with the lowest
+/// log position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct OldestMessage {
     /// The log position, queue id and queue offset of the oldest message so far.
-    place: Option<(i64, i32, i64)>,
+    location: Option<(i64, i32, i64)>,
     /// Whether a queue could not be read, and so may have an older message.
     is_unknown: bool,
 }
@@ -140,8 +144,10 @@ impl OldestMessage {
             self.is_unknown = true;
             return;
         };
-        let candidate = unit.first().map(|unit| (unit.0, queue_id, offset));
-        self.place = self.place.into_iter().chain(candidate).min();
+        let candidate = unit
+            .first()
+            .map(|(position, ..)| (*position, queue_id, offset));
+        self.location = self.location.into_iter().chain(candidate).min();
     }
 
     /// The age of the message; 0 if there is none, and `None` after a failed read.
@@ -150,7 +156,7 @@ impl OldestMessage {
             return None;
         }
 
-        let store_time_ms = match self.place {
+        let store_time_ms = match self.location {
             Some((_, queue_id, offset)) => {
                 broker.store.store_time_at(topic, queue_id, offset).ok()?
             }
@@ -167,7 +173,8 @@ struct BacklogHeads {
     unread: OldestMessage,
 }
 
-/// Measures a backlog except for its ages, and finds the messages whose ages are reported. Returns
+/// Measures the backlog of a group in `topic`, or in one of its pop retry topics, as `topic_kind`
+/// says. The ages are left unset; the caller reads them from the returned oldest messages. Returns
 /// `None` if the topic does not exist, or a queue cannot be loaded.
 fn measure(
     broker: &BrokerState,
@@ -182,9 +189,12 @@ fn measure(
     let topic_leases = broker.pop_leases.find(group, topic);
 
     // As in the group's statistics, a pulling group also has a backlog in the queues for which it
-    // has not committed an offset yet.
+    // has not committed an offset yet. This applies once it has an offset in any queue of the
+    // topic, or if it assigns its queues itself.
     let reads_all_queues = topic_leases.is_none()
         && (committed_offsets.is_some() || ConsumerGroupTopics::of(broker, group).assigns_queues());
+
+    // All messages of a retry topic are meant for the group, so they are not filtered.
     let filter = match topic_kind {
         PopSourceTopicKind::Topic => scanner.filter(group, topic),
         _ => SubscriptionFilter::All,
@@ -196,6 +206,9 @@ fn measure(
     let mut oldest = BacklogHeads::default();
     for id in 0..config.write_queue_nums.max(config.read_queue_nums) {
         let (_, end) = broker.store.offset_range(stored_topic, id).ok()?;
+
+        // Find the group's progress in this queue: from its leases if it pops, or else from its
+        // offsets.
         let pop_progress = topic_leases.as_ref().and_then(|topic_leases| {
             let lease_queues = topic_leases.lock()?;
             let queue = PopQueueId { topic_kind, id };
@@ -223,6 +236,9 @@ fn measure(
             (None, None) => continue,
         };
 
+        // Messages from `unacked_offset` to `unread_offset` are in flight, and later ones are
+        // ready. Pops can be acknowledged out of order, so for them only the leases tell how many
+        // are in flight.
         let queue = (stored_topic, id);
         let delivered = scanner
             .scan(queue, &filter, unacked_offset..unread_offset)
@@ -232,8 +248,10 @@ fn measure(
         in_flight += leased_count.unwrap_or(delivered.message_count);
         ready += unread.message_count;
 
-        let first_unread = unread.first_wanted_offset().unwrap_or(end);
-        let first_unacked = delivered.first_wanted_offset().unwrap_or(first_unread);
+        // If no message is in flight, the first unread message is also the first unacknowledged
+        // one.
+        let first_unread = unread.first_matching_offset().unwrap_or(end);
+        let first_unacked = delivered.first_matching_offset().unwrap_or(first_unread);
         oldest
             .unacknowledged
             .add(broker, stored_topic, id, first_unacked, end);
@@ -270,7 +288,7 @@ impl QueueProgress {
         Self {
             unacked_offset: leases.committable_offset(),
             unread_offset: leases.next_pop_offset(),
-            leased_count: Some(i64::try_from(leases.messages()).unwrap_or(i64::MAX)),
+            leased_count: Some(i64::try_from(leases.message_count()).unwrap_or(i64::MAX)),
         }
     }
 

@@ -253,6 +253,7 @@ fn add_replicas(page: &mut MetricsPage, context: &BrokerContext) {
             counts.in_sync,
         ),
     ] {
+        // Only a master counts any replica as in sync.
         let row = (counts.in_sync > 0).then(|| (MetricLabels::new(), count));
         page.gauges(name, help, row.into_iter().collect());
     }
@@ -273,6 +274,8 @@ fn add_security(page: &mut MetricsPage, broker: &BrokerState) {
         expires.into_iter().collect(),
     );
 
+    // Denials are counted by the account files if there are any, and otherwise by the user table.
+    // Without access control, the metric has no rows.
     let is_authentication_enabled = broker.node.settings.raw_config.authentication_enabled;
     let denials = match &broker.node.acl {
         Some(acl) => Some(&acl.denial_counters),
@@ -322,6 +325,7 @@ fn add_process(page: &mut MetricsPage, boot_timestamp: i64) {
         boot_timestamp as f64 / 1e3,
     );
 
+    // The second field of `statm` is the resident size, in pages.
     let statm = std::fs::read_to_string("/proc/self/statm").ok();
     let pages = statm
         .as_deref()
@@ -332,8 +336,9 @@ fn add_process(page: &mut MetricsPage, boot_timestamp: i64) {
         optional_row(pages.map(|pages| pages * rustix::param::page_size() as u64)),
     );
 
-    // utime and stime are fields 14 and 15. Count from the end of the process name (field 2),
-    // because the name may contain spaces.
+    // The CPU time is the sum of utime and stime, fields 14 and 15 of `stat`. The process name
+    // (field 2) may contain spaces, so split only the text after its closing parenthesis, which
+    // begins with field 3.
     let stat = std::fs::read_to_string("/proc/self/stat").ok();
     let ticks = stat.as_deref().and_then(|s| {
         let mut fields = s.rsplit_once(')')?.1.split_ascii_whitespace().skip(11);

@@ -39,13 +39,17 @@ pub(super) fn series(broker: &BrokerState) -> Vec<QuotaMetricSeries> {
     series
 }
 
+/// Adds the limit and the usage of each quota.
 pub(super) fn add(page: &mut MetricsPage, all_series: &[QuotaMetricSeries]) {
-    let (counts, rates): (Vec<_>, Vec<_>) = all_series.iter().partition(|series| {
-        matches!(
-            series.kind,
-            QuotaKind::Connections | QuotaKind::WaitingPolls
-        )
-    });
+    // A quota limits either how many connections or polls exist at once, or a rate. Only a rate
+    // limit delays requests.
+    let (concurrency_limits, rate_limits): (Vec<_>, Vec<_>) =
+        all_series.iter().partition(|series| {
+            matches!(
+                series.kind,
+                QuotaKind::Connections | QuotaKind::WaitingPolls
+            )
+        });
 
     let limits = all_series
         .iter()
@@ -59,20 +63,22 @@ pub(super) fn add(page: &mut MetricsPage, all_series: &[QuotaMetricSeries]) {
     page.counters(
         "rocketmq_quota_charged",
         "messages or bytes that were charged to a rate limit",
-        rows(rates.iter().copied(), |counters| &counters.usage),
+        rows(rate_limits.iter().copied(), |counters| &counters.usage),
     );
     page.gauges(
         "rocketmq_quota_in_use",
         "connections or waiting polls that currently count towards a quota",
-        rows(counts, |counters| &counters.usage),
+        rows(concurrency_limits, |counters| &counters.usage),
     );
 
     page.counters(
         "rocketmq_quota_delayed_requests",
         "requests that were delayed by a rate limit",
-        rows(rates.iter().copied(), |counters| &counters.delayed_count),
+        rows(rate_limits.iter().copied(), |counters| {
+            &counters.delayed_count
+        }),
     );
-    let delays = rows(rates, |counters| &counters.total_delay_us).into_iter();
+    let delays = rows(rate_limits, |counters| &counters.total_delay_us).into_iter();
     page.counters(
         "rocketmq_quota_delay_seconds",
         "total time for which rate limits have delayed requests",

@@ -21,7 +21,7 @@ use remoting::metrics::{MetricLabels, MetricsPage};
 use super::lag::{self, ConsumerLag};
 use super::quotas;
 
-/// Every Java client is a member of this producer group, also one that only consumes.
+/// Every Java client is a member of this producer group, even one that only consumes.
 const CLIENT_INNER_PRODUCER_GROUP: &str = "CLIENT_INNER_PRODUCER";
 
 pub(super) fn add(page: &mut MetricsPage, broker: &BrokerState) {
@@ -35,7 +35,8 @@ pub(super) fn add(page: &mut MetricsPage, broker: &BrokerState) {
     add_storage(page, broker);
     quotas::add(page, &limit.cut("quotas", quotas::series(broker)));
 
-    // A slave has the same groups as its master, so a sum over all brokers would count them twice.
+    // A slave has the same consumer groups and messages as its master. Only one of them reports
+    // these metrics, or a sum over all brokers would count everything twice.
     if broker.node.is_master() || broker.acting_master.is_acting() {
         add_backlogs(page, broker, &mut limit);
         add_dead_letters(page, broker, &mut limit);
@@ -111,6 +112,7 @@ fn is_system(broker: &BrokerState, topic: &str, group: &str) -> String {
     (broker.metadata.topics.is_system_topic(topic) || is_system_group(group)).to_string()
 }
 
+/// Adds the messages and bytes that were stored, by topic.
 fn add_inbound_traffic(
     page: &mut MetricsPage,
     broker: &BrokerState,
@@ -146,12 +148,15 @@ fn add_inbound_traffic(
     page.counters("rocketmq_throughput_in", "bytes of messages stored", bytes);
 }
 
+/// Adds the messages and bytes that were delivered, by topic and consumer group.
 fn add_outbound_traffic(
     page: &mut MetricsPage,
     broker: &BrokerState,
     limit: &mut MetricCardinalityLimit,
 ) {
     let stats = &broker.node.stats;
+
+    // The statistics have keys of the form `topic@group`.
     let labels = |key: &str| {
         let (topic, group) = key.split_once('@').unwrap_or((key, ""));
         let is_retry = [RETRY_GROUP_TOPIC_PREFIX, DLQ_GROUP_TOPIC_PREFIX]
@@ -220,6 +225,7 @@ fn add_producer_connections(page: &mut MetricsPage, broker: &BrokerState) {
     );
 }
 
+/// Adds the number of consumer connections, by group and by kind of client.
 fn add_consumer_connections(
     page: &mut MetricsPage,
     broker: &BrokerState,
@@ -254,9 +260,12 @@ fn add_consumer_connections(
     );
 }
 
+/// Adds the backlog of each consumer group in each topic that it reads. May read from disk.
 fn add_backlogs(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCardinalityLimit) {
     let pairs = limit.cut("backlogs", lag::pairs(broker));
     let backlogs = lag::backlogs(broker, pairs);
+
+    // Builds the rows of one metric. A backlog for which `value` returns `None` is left out.
     let rows = |value: fn(&ConsumerLag) -> Option<i64>| {
         let row = |backlog: &ConsumerLag| {
             let labels = vec![
@@ -362,7 +371,7 @@ fn add_storage(page: &mut MetricsPage, broker: &BrokerState) {
         page.gauges(name, help, vec![(labels(), value)]);
     }
 
-    // Without a message, or if it cannot be read, there is no age.
+    // The age is left out if the log has no message, or if the oldest one cannot be read.
     let oldest_store_time_ms = broker
         .store
         .earliest_message_time()
@@ -408,7 +417,9 @@ fn add_delayed_messages(
         limit.cut("topics with timers", timer_rows.collect()),
     );
 
-    // The largest lag of the timers and of all delay levels; `None` after a failed read.
+    // Count the waiting messages of each delay level, and find the largest lag among the timers and
+    // all levels. A level lags by the time for which its next message is overdue. After a failed
+    // read, the largest lag is unknown (`None`) and is not reported.
     let mut max_lag_seconds = Some(timer_lag_seconds);
     let mut level_rows = Vec::new();
     let now = broker.node.clock.now_ms();

@@ -98,12 +98,12 @@ struct PopAckRecord {
 
 impl PopCheckpoint {
     /// When the invisible time of the batch expires, in ms since 1970.
-    fn end(&self) -> i64 {
+    fn expires_at_ms(&self) -> i64 {
         self.key.pop_time.saturating_add(self.invisible_ms)
     }
 
     /// The offsets of the messages that were unacknowledged when the checkpoint was written.
-    fn messages(&self) -> impl Iterator<Item = i64> {
+    fn unacked_offsets(&self) -> impl Iterator<Item = i64> {
         let count = usize::from(self.count).max(self.offset_diffs.len());
         (0..count.min(MAX_BATCH))
             .filter(|bit| self.acked_bits & (1 << bit) == 0)
@@ -125,14 +125,17 @@ struct UnackedPopCheckpoints {
 }
 
 impl UnackedPopCheckpoints {
-    /// Adds the record at this offset of the revive topic. Returns false if it cannot be parsed.
+    /// Adds the record at this offset of the revive topic. Its tag is `ck` for a checkpoint, `ack`
+    /// for the acknowledgement of one message, or `bAck` for that of several. Returns false if the
+    /// record cannot be parsed.
     fn add(&mut self, offset: i64, tag: &[u8], body: &[u8]) -> bool {
         match tag {
             b"ck" => {
                 let Ok(checkpoint) = json::from_slice::<PopCheckpoint>(body) else {
                     return false;
                 };
-                self.latest_revive_time_ms = self.latest_revive_time_ms.max(checkpoint.end());
+                self.latest_revive_time_ms =
+                    self.latest_revive_time_ms.max(checkpoint.expires_at_ms());
                 self.by_revive_offset.insert(offset, checkpoint);
             }
             b"ack" | b"bAck" => {
@@ -156,10 +159,10 @@ impl UnackedPopCheckpoints {
 
     /// Removes the batches that expired before `time`. Returns each with the offsets of its
     /// unacknowledged messages.
-    fn take_ended(&mut self, time: i64) -> Vec<(PopCheckpointKey, Vec<i64>)> {
+    fn take_expired(&mut self, time: i64) -> Vec<(PopCheckpointKey, Vec<i64>)> {
         let expired = self
             .by_revive_offset
-            .extract_if(.., |_, checkpoint| checkpoint.end() < time);
+            .extract_if(.., |_, checkpoint| checkpoint.expires_at_ms() < time);
 
         let mut batches = Vec::new();
         for (_, checkpoint) in expired {
@@ -168,7 +171,7 @@ impl UnackedPopCheckpoints {
                 .remove(&checkpoint.key)
                 .unwrap_or_default();
             let unacked = checkpoint
-                .messages()
+                .unacked_offsets()
                 .filter(|offset| !acked.contains(offset))
                 .collect();
             batches.push((checkpoint.key, unacked));
@@ -179,21 +182,23 @@ impl UnackedPopCheckpoints {
 
 /// Redelivers the unacknowledged messages of all expired checkpoints. Does nothing if Apache's
 /// broker never used this store.
-pub(super) fn finish(broker: &Arc<BrokerState>, signal: &ServiceWakeupSignal) {
+pub(super) fn redeliver_expired(broker: &Arc<BrokerState>, signal: &ServiceWakeupSignal) {
     let cluster = &broker.node.settings.raw_config.broker_cluster_name;
     let name = format!("{REVIVE_TOPIC_PREFIX}{cluster}");
     let Some(topic) = broker.metadata.topics.get(&name) else {
         return;
     };
 
-    // While the timers lag, acknowledgements may still be missing, so the clock cannot be used to
-    // expire checkpoints. A few unindexed timer messages are just new arrivals, not lag.
+    // A checkpoint is settled once all its acknowledgements have entered the revive topic. They
+    // arrive as timer messages, so the clock proves that only while the timers are current.
+    // Otherwise the clock settles no checkpoint. A few unindexed timer messages are just new
+    // arrivals, not lag.
     let now = broker.node.clock.now_ms();
     let (lag_seconds, unindexed_count) = broker.timers.delivery_lag();
     let is_index_open = broker.timers.undelivered().is_some();
     let are_timers_current =
         is_index_open && lag_seconds == 0 && unindexed_count < MAX_UNINDEXED_TIMERS;
-    let until = if are_timers_current {
+    let settled_by_clock = if are_timers_current {
         now - ACK_GRACE_MS
     } else {
         i64::MIN
@@ -203,19 +208,23 @@ pub(super) fn finish(broker: &Arc<BrokerState>, signal: &ServiceWakeupSignal) {
         if signal.is_stopped() {
             return;
         }
-        if let Err(error) = finish_queue(broker, &name, queue_id, until, signal) {
+        if let Err(error) = redeliver_from_queue(broker, &name, queue_id, settled_by_clock, signal)
+        {
             tracing::warn!(%error, "cannot yet redeliver messages that were popped from another broker; will try again");
         }
     }
 }
 
-/// Processes one queue of the revive topic. Once the queue is read to its end, all acknowledgements
-/// are assumed to have arrived for batches that expired before `until`.
-fn finish_queue(
+/// Reads one queue of the revive topic, redelivers the unacknowledged messages of its settled
+/// checkpoints, and commits the progress.
+///
+/// A checkpoint is settled once all its acknowledgements have been read. When the queue is read to
+/// its end, that is assumed for the batches that expired before the time `settled_by_clock`.
+fn redeliver_from_queue(
     broker: &Arc<BrokerState>,
     topic: &str,
     queue_id: i32,
-    until: i64,
+    settled_by_clock: i64,
     signal: &ServiceWakeupSignal,
 ) -> Result<(), PutError> {
     let store = &broker.store;
@@ -223,7 +232,7 @@ fn finish_queue(
     let (min, max) = store.offset_range(topic, queue_id)?;
     let last_processed = offsets.query(GROUP, topic, queue_id);
     let mut next = last_processed.map_or(0, |offset| offset + 1).max(min);
-    let mut committed = next;
+    let mut committed_resume_offset = next;
 
     let mut pending = UnackedPopCheckpoints::default();
     while next < max && !signal.is_stopped() {
@@ -255,22 +264,24 @@ fn finish_queue(
         }
         next += i64::try_from(units.len()).unwrap_or(i64::MAX);
 
-        // Records arrive in expiry order, so a batch well before the latest one has all its
+        // Records arrive in expiry order, so a batch that expired well before the latest one is
+        // settled. The clock applies only at the end of the queue, because unread records may be
         // acknowledgements.
-        let settled_until = pending.latest_revive_time_ms - ACK_GRACE_MS;
+        let settled_by_records = pending.latest_revive_time_ms - ACK_GRACE_MS;
         let cutoff = if next < max {
-            settled_until
+            settled_by_records
         } else {
-            until.max(settled_until)
+            settled_by_clock.max(settled_by_records)
         };
-        copy_back(broker, &pending.take_ended(cutoff), signal)?;
+        copy_to_retry_topics(broker, &pending.take_expired(cutoff), signal)?;
 
-        // Commit only up to the first checkpoint that is still pending.
+        // The next call must read the first pending checkpoint again, so commit only up to it. The
+        // stored offset is that of the last processed record.
         let first_pending = pending.by_revive_offset.keys().next();
         let resume_offset = first_pending.copied().unwrap_or(next);
-        if resume_offset > committed {
+        if resume_offset > committed_resume_offset {
             offsets.commit(GROUP, topic, queue_id, resume_offset - 1);
-            committed = resume_offset;
+            committed_resume_offset = resume_offset;
         }
     }
     Ok(())
@@ -281,15 +292,16 @@ fn finish_queue(
 ///
 /// After an error all messages are copied again later, which creates duplicates. This function
 /// therefore waits while the store is merely busy, and skips messages that can never be stored.
-fn copy_back(
+fn copy_to_retry_topics(
     broker: &Arc<BrokerState>,
     expired: &[(PopCheckpointKey, Vec<i64>)],
     signal: &ServiceWakeupSignal,
 ) -> Result<(), PutError> {
     let epoch = broker.pending_send_acks.epoch();
 
-    // Fail before the first append, or every attempt would copy the readable messages again. The
-    // records are not kept, because together they may not fit into memory.
+    // Check that all messages can be read before the first one is appended. Otherwise each attempt
+    // that fails at a read would leave duplicates of the messages before it. The records are read
+    // again below, because together they may not fit into memory.
     for (key, offsets) in expired {
         if broker.metadata.groups.find(&key.group).is_some() {
             for offset in offsets {
@@ -299,7 +311,7 @@ fn copy_back(
     }
 
     let mut log_end = 0;
-    let mut messages = 0;
+    let mut copied_count = 0;
     for (key, offsets) in expired {
         // Without the group, nobody will ever read the copy.
         let Some(settings) = broker.metadata.groups.find(&key.group) else {
@@ -308,14 +320,16 @@ fn copy_back(
         for offset in offsets {
             if let Some(copy_end) = copy_message(broker, &settings, key, *offset, signal)? {
                 log_end = copy_end;
-                messages += 1;
+                copied_count += 1;
             }
         }
     }
-    if messages == 0 {
+    if copied_count == 0 {
         return Ok(());
     }
 
+    // Keep waiting for the flush, unless the copies may be lost (the epoch has changed, or the
+    // store has failed) or the service is stopping.
     while !(broker.wait_written(log_end, epoch)
         && broker.store.wait_flushed(log_end, FLUSH_TIMEOUT))
     {
@@ -327,7 +341,7 @@ fn copy_back(
     }
 
     tracing::info!(
-        messages,
+        messages = copied_count,
         "messages that were popped from Apache's broker and not acknowledged are handed out again"
     );
     for (key, _) in expired {
@@ -371,6 +385,7 @@ fn copy_message(
         match append_copy() {
             Ok(appended) => return Ok(Some(appended.end_phy_offset)),
             Err(PutError::Busy(_)) if !signal.is_stopped() => {
+                // The store's buffers are full: let it write and flush them, and then try again.
                 broker.store.drive();
                 let written = broker.store.written_offset();
                 broker.store.wait_flushed(written, FLUSH_TIMEOUT);
@@ -381,6 +396,7 @@ fn copy_message(
                 | PutError::TopicTooLong(_)
                 | PutError::PropertiesTooLong(_)),
             ) => {
+                // These errors are permanent, so skip the message.
                 tracing::error!(
                     group = key.group,
                     topic = key.topic,
@@ -406,7 +422,7 @@ pub(crate) fn fuzz(lines: &[u8]) {
         pending.add(offset, tag, parts.next().unwrap_or_default());
     }
     for time in [pending.latest_revive_time_ms - ACK_GRACE_MS, i64::MAX] {
-        for (_, messages) in pending.take_ended(time) {
+        for (_, messages) in pending.take_expired(time) {
             assert!(messages.len() <= MAX_BATCH);
         }
     }
@@ -431,14 +447,14 @@ mod tests {
         let other = format!(r#"{{"ao":16,{}}}"#, batch.replace("1000", "1001"));
         assert!(open.add(3, b"ack", other.as_bytes()));
         assert!(!open.add(4, b"ck", b"{}") && !open.add(5, b"", b""));
-        assert_eq!(open.take_ended(61_000), []);
+        assert_eq!(open.take_expired(61_000), []);
 
-        let ended = open.take_ended(61_001);
+        let ended = open.take_expired(61_001);
         let messages: Vec<_> = ended
             .iter()
             .map(|(key, open)| (&*key.topic, &**open))
             .collect();
         assert_eq!(messages, [("T", &[16][..])]);
-        assert_eq!(open.take_ended(i64::MAX), []);
+        assert_eq!(open.take_expired(i64::MAX), []);
     }
 }

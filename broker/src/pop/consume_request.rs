@@ -9,7 +9,7 @@ pub(crate) struct ConsumeAuthorizationRequest<'a> {
     /// The request's code.
     pub(crate) request_code: i32,
     pub(crate) group: Cow<'a, str>,
-    /// The original topic, also for messages of a retry topic.
+    /// The original topic, even for messages of a retry topic.
     pub(crate) topic: Cow<'a, str>,
 }
 

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use super::append_leases;
 use super::consume_request::ConsumeAuthorizationRequest;
 use crate::append::group_commit::DurabilityRequirement;
-use crate::append::inner::own_topic;
+use crate::append::inner::on_demand_topic;
 use crate::authorization::Authorized;
 use crate::request_error::RequestError;
 
@@ -53,8 +53,8 @@ impl From<&ReceiptHandle> for PoppedMessageId {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PoppedMessageRef<'a> {
     pub(super) group: &'a str,
-    /// The original topic, also if the message comes from a retry topic; or the queue of a lite
-    /// topic.
+    /// The original topic, even if the message comes from a retry topic. For a message of a lite
+    /// topic, the name of that lite topic's queue.
     pub(super) topic: &'a str,
     pub(super) queue: PopQueueId,
     pub(super) batch: PopBatchId,
@@ -62,8 +62,10 @@ pub(super) struct PoppedMessageRef<'a> {
 }
 
 /// Returns the topic under which the lease table keeps a message's lease, and the message's id
-/// there. The batch of a lite topic's message has to be looked up, because its consumer is not told
-/// where the batch starts.
+/// there.
+///
+/// For a message of a lite topic, that is the name of the lite topic's queue. Its batch has to be
+/// looked up, because the consumer is not told where the batch starts.
 fn locate<'a>(
     broker: &BrokerState,
     request: &'a ConsumeAuthorizationRequest<'_>,
@@ -135,6 +137,8 @@ pub(crate) fn acknowledge_all(
             on_outcome,
         );
     }
+
+    // Each message of a lite topic needs its own lookup of the batch.
     for message in messages {
         let (queue, message) = locate(broker, request, lite_topic, *message);
         release(
@@ -150,25 +154,25 @@ pub(crate) fn acknowledge_all(
 /// Ends the lease of a message that the broker has moved to another topic.
 pub(super) fn acknowledge(
     broker: &BrokerState,
-    claim: &PoppedMessageRef<'_>,
+    leased: &PoppedMessageRef<'_>,
     encoder: &mut PopLeaseRecordEncoder,
 ) {
     let message = PoppedMessageId {
-        queue: claim.queue,
-        batch: claim.batch,
-        offset: claim.offset,
+        queue: leased.queue,
+        batch: leased.batch,
+        offset: leased.offset,
     };
     release(
         broker,
-        (claim.group, claim.topic),
+        (leased.group, leased.topic),
         &[message],
         encoder,
         |_| {},
     );
 }
 
-/// Ends the leases of messages of one group and topic. Adjacent messages of the same batch share
-/// one change in the log and one offset commit.
+/// Ends the leases of messages of one group and topic, and calls `on_outcome` for each message, in
+/// order. Adjacent messages of the same batch share one change in the log and one offset commit.
 fn release(
     broker: &BrokerState,
     (group, topic): (&str, &str),
@@ -181,22 +185,24 @@ fn release(
         .as_ref()
         .and_then(|topic_leases| topic_leases.lock());
     let is_lite = topic.starts_with(lite::QUEUE_PREFIX);
-    let mut frees_queue = false;
+    let mut must_wake_consumers = false;
 
-    for run in messages.chunk_by(|a, b| (a.queue, a.batch) == (b.queue, b.batch)) {
-        let PoppedMessageId { queue, batch, .. } = run[0];
+    for same_batch in messages.chunk_by(|a, b| (a.queue, a.batch) == (b.queue, b.batch)) {
+        let PoppedMessageId { queue, batch, .. } = same_batch[0];
         let Some(leases) = lease_queues
             .as_mut()
             .and_then(|lease_queues| lease_queues.queues.get_mut(&queue))
         else {
-            // A lite topic has no entry after its last acknowledgement.
+            // The queue has no leases. A lite topic's entry is removed after its last
+            // acknowledgement, so there the committed offset tells whether the message was
+            // acknowledged before. In any other topic, the handle is stale.
             let offsets = &broker.metadata.offsets;
             let committed = if is_lite {
                 offsets.query(group, topic, 0)
             } else {
                 None
             };
-            for message in run {
+            for message in same_batch {
                 on_outcome(match committed {
                     Some(committed) if message.offset < committed => PopAckOutcome::EndedBefore,
                     _ => PopAckOutcome::NotHeld,
@@ -205,14 +211,16 @@ fn release(
             continue;
         };
 
+        // `release` only computes a change, with one bit for the message in its batch. Collect the
+        // bits, and apply them as one change.
         let mut released_bits = 0;
-        for message in run {
+        for message in same_batch {
             on_outcome(match leases.release(batch, message.offset) {
                 Some(PopLeaseChange::Released { messages, .. }) => {
                     released_bits |= messages;
                     PopAckOutcome::Released
                 }
-                _ if leases.has_ended(message.offset) => PopAckOutcome::EndedBefore,
+                _ if leases.has_lease_ended(message.offset) => PopAckOutcome::EndedBefore,
                 _ => PopAckOutcome::NotHeld,
             });
         }
@@ -229,18 +237,20 @@ fn release(
         encoder.push(group, topic, queue, &change);
         commit(broker, group, topic, queue, leases);
 
-        // An ordered queue can now serve the next consumer, unless it is a drained lite topic.
+        // Once no consumer holds messages of an ordered queue, the next consumer may pop from it
+        // and must be woken. A lite topic that has no messages left needs no wake-up.
         let is_drained = is_lite
-            && leases.batches() == 0
+            && leases.batch_count() == 0
             && leases.next_pop_offset() >= broker.store.max_offset(topic, 0);
-        frees_queue |= was_ordered && !is_drained && !leases.is_taken(broker.node.clock.now_ms());
+        must_wake_consumers |=
+            was_ordered && !is_drained && !leases.has_unexpired_lease(broker.node.clock.now_ms());
     }
 
     drop(lease_queues);
     if is_lite && let Some(topic_leases) = &topic_leases {
         broker.pop_leases.remove_if_idle(topic_leases);
     }
-    if frees_queue {
+    if must_wake_consumers {
         broker.wake_consumers(topic, group);
     }
 }
@@ -255,46 +265,47 @@ pub(crate) fn change_invisible_time(
     encoder: &mut PopLeaseRecordEncoder,
 ) -> Option<PopBatchId> {
     let (topic, message) = locate(broker, request, lite_topic, message);
-    let claim = PoppedMessageRef {
+    let leased = PoppedMessageRef {
         group: &request.group,
         topic: &topic,
         queue: message.queue,
         batch: message.batch,
         offset: message.offset,
     };
-    extend(broker, &claim, time, encoder)
+    extend(broker, &leased, time, encoder)
 }
 
 /// Makes a message's lease expire after `time`, counted from now. Returns the message's new batch,
 /// or `None` if it is not on lease with this handle.
 pub(super) fn extend(
     broker: &BrokerState,
-    claim: &PoppedMessageRef<'_>,
+    leased: &PoppedMessageRef<'_>,
     time: InvisibleTimeChange,
     encoder: &mut PopLeaseRecordEncoder,
 ) -> Option<PopBatchId> {
-    let topic_leases = broker.pop_leases.find(claim.group, claim.topic)?;
+    let topic_leases = broker.pop_leases.find(leased.group, leased.topic)?;
     let mut lease_queues = topic_leases.lock()?;
-    let leases = lease_queues.queues.get_mut(&claim.queue)?;
+    let leases = lease_queues.queues.get_mut(&leased.queue)?;
 
     let now = broker.node.clock.now_ms();
-    let until = now.saturating_add(time.duration_ms.max(0));
+    let invisible_until_ms = now.saturating_add(time.duration_ms.max(0));
     let (new_batch, changes) = if time.keeps_reconsume_times {
-        leases.suspend(claim.batch, claim.offset, (now, until))?
+        leases.suspend(leased.batch, leased.offset, (now, invisible_until_ms))?
     } else {
-        leases.extend(claim.batch, claim.offset, (now, until))?
+        leases.extend(leased.batch, leased.offset, (now, invisible_until_ms))?
     };
 
     for change in &changes {
         leases.apply(change);
-        encoder.push(claim.group, claim.topic, claim.queue, change);
+        encoder.push(leased.group, leased.topic, leased.queue, change);
     }
     drop(lease_queues);
-    broker.pop_leases.schedule_expiry(until);
+    broker.pop_leases.schedule_expiry(invisible_until_ms);
     Some(new_batch)
 }
 
-/// The position in the log of a message that is on lease with this handle. May read from disk.
+/// The position in the log of a message; `None` unless it is on lease with this handle and still
+/// stored. May read from disk.
 pub(crate) fn position_if_held(
     broker: &BrokerState,
     request: &Authorized<ConsumeAuthorizationRequest<'_>>,
@@ -356,7 +367,8 @@ pub(crate) fn renew(
     true
 }
 
-/// Restarts a queue at the offset `next` after a reset, unless that would change nothing.
+/// Restarts a queue after an offset reset: ends its leases, continues at the offset `next`, and
+/// logs that. Does nothing if the queue has no leases and is already at `next`.
 pub(super) fn restart(
     broker: &BrokerState,
     group: &str,
@@ -386,20 +398,23 @@ pub(super) fn log_restart(
     }
 }
 
-/// Waits up to [`LOAD_TIMEOUT`] for a new master to load the leases.
-pub(crate) async fn loaded(broker: &BrokerState) {
+/// Waits up to [`LOAD_TIMEOUT`] for a new master to load the leases from the log. A timeout is not
+/// reported, so the leases may still be missing afterwards.
+pub(crate) async fn wait_until_loaded(broker: &BrokerState) {
     if !broker.pop_leases.is_loaded() {
         let _ = timeout(LOAD_TIMEOUT, broker.pop_leases.wait_loaded()).await;
     }
 }
 
-/// Blocks until a new master has loaded the leases. An earlier reset or deletion would miss the
-/// leases, and loading would then restore them.
-pub(crate) fn wait_loaded(broker: &BrokerState) -> Result<(), RequestError> {
+/// Like [`wait_until_loaded`], but blocks, and fails after the timeout. Returns at once on a slave.
+///
+/// Call this before offsets are reset or deleted. During the load, such a change would miss the
+/// leases, and the load would then restore them.
+pub(crate) fn block_until_loaded(broker: &BrokerState) -> Result<(), RequestError> {
     let is_ready = || broker.pop_leases.is_loaded() || !broker.node.is_master();
     if !is_ready() {
         broker.node.clock.wait(&is_ready, &mut || {
-            broker.pools.admin_requests.wait(loaded(broker));
+            broker.pools.admin_requests.wait(wait_until_loaded(broker));
         });
     }
 
@@ -434,7 +449,8 @@ pub(crate) fn clear_group(broker: &BrokerState, deleted_group: &str) -> Result<(
         .remove_queues(|group, _, _| group == deleted_group);
 
     let mut encoder = PopLeaseRecordEncoder::default();
-    // Idle queues are not in the table, but a new master may still read their records.
+    // Log the deletion if the lease topic has any record, even if the table had no queue of this
+    // group. Idle queues are not in the table, but a new master may still read their records.
     let queue = broker.store.find_queue(LEASE_TOPIC, 0);
     if queue.is_some_and(|queue| queue.end_offset() > 0) {
         encoder.push_group_cleared(deleted_group);
@@ -466,7 +482,7 @@ pub(crate) fn store(
     if encoder.is_empty() {
         return Ok(None);
     }
-    let topic = own_topic(broker, LEASE_TOPIC)?;
+    let topic = on_demand_topic(broker, LEASE_TOPIC)?;
     append_leases(broker, &topic, &encoder.take()).map(Some)
 }
 
@@ -503,7 +519,7 @@ pub(super) fn record_at(
     offset: i64,
 ) -> Result<Option<Bytes>, ReadError> {
     let bytes = broker.store.first_record_from(topic, queue_id, offset)?;
-    // The log may begin after this offset.
+    // If the message at `offset` has been deleted, the store returns a later one.
     Ok(bytes.filter(|bytes| {
         MessageRecordView::parse(bytes).is_ok_and(|record| offset_in(topic, &record) == offset)
     }))
@@ -512,6 +528,8 @@ pub(super) fn record_at(
 /// The offset of a record in a queue of this topic, which may be a light queue. For a retried
 /// message, it is the offset in the retry topic.
 pub(crate) fn offset_in(topic: &str, record: &MessageRecordView<'_>) -> i64 {
+    // A message that was dispatched to a light queue has its offset there in a property, because
+    // `queue_offset` refers to the topic to which it was sent.
     let was_dispatched = store::is_light_queue(topic)
         && record.topic != topic.as_bytes()
         && !record

@@ -29,10 +29,10 @@ pub(crate) struct LitePopClient {
 }
 
 impl LitePopClient {
-    pub(super) fn key<'a>(&'a self, job: &'a ValidatedPopRequest) -> LiteClientKey<'a> {
+    pub(super) fn key<'a>(&'a self, request: &'a ValidatedPopRequest) -> LiteClientKey<'a> {
         LiteClientKey {
-            parent_topic: job.topic.name(),
-            group: &job.group,
+            parent_topic: request.topic.name(),
+            group: &request.group,
             client_id: &self.client_id,
         }
     }
@@ -51,76 +51,87 @@ impl Drop for LitePopWakeGuard<'_> {
     }
 }
 
-/// Pops messages from the lite topics that are ready for the client. Reads from disk only if
-/// `may_block` is set.
+/// Pops messages from the lite topics in the client's ready list, one batch from each. Reads from
+/// disk only if `may_block` is set.
+///
+/// The ready list is served in rounds, and examining a lite topic removes it from the list. A lite
+/// topic that cannot be served now is therefore returned: to the current round if the next attempt
+/// can serve it, and otherwise to the next round, so that the other lite topics go first.
 pub(super) fn attempt(
     broker: &BrokerState,
-    (job, consumer): (&ValidatedPopRequest, &LitePopClient),
+    (request, client): (&ValidatedPopRequest, &LitePopClient),
     lease_topic: &Topic,
     memory: &mut Option<MemoryReservation>,
     may_block: bool,
 ) -> PopAttemptOutcome {
-    let table = &broker.lite_subscriptions;
-    let key = consumer.key(job);
-    let attempt_id = job.order_attempt_id.as_deref().unwrap_or_default();
+    let subscriptions = &broker.lite_subscriptions;
+    let key = client.key(request);
+    let attempt_id = request.order_attempt_id.as_deref().unwrap_or_default();
 
-    let needs_scan = table.begin_pop(
+    // At the first pop of a wildcard group, a scan fills the ready list. The scan needs the disk.
+    let needs_scan = subscriptions.begin_pop(
         key,
-        consumer.user.as_deref(),
-        consumer.subscribes_all_lite_topics,
+        client.user.as_deref(),
+        client.subscribes_all_lite_topics,
         attempt_id,
-        job.connection_id,
+        request.connection_id,
     );
     match needs_scan {
         Ok(false) => {}
-        Ok(true) if may_block => scan(broker, key),
-        Ok(true) => return PopAttemptOutcome::Disk(QUEUE),
+        Ok(true) if may_block => mark_backlogs_ready(broker, key),
+        Ok(true) => return PopAttemptOutcome::NeedsDisk(QUEUE),
         Err(exceeded) => return PopAttemptOutcome::Refused(exceeded.into()),
     }
 
-    let mut builder = PopResultBuilder::new(broker, job, memory);
+    let mut builder = PopResultBuilder::new(broker, request, memory);
     let mut durability = DurabilityRequirement::nothing(broker);
     let mut served_topics = Vec::new();
-    let mut topics_without_room = Vec::new();
-    let mut outcome_if_empty = PopAttemptOutcome::More;
-    let requeue =
-        |name: &str| table.mark_ready(key.parent_topic, key.group, name, &broker.suspended_polls);
+    let mut topics_over_offset_limit = Vec::new();
+    // The result if no lite topic has messages. If the loop stops at its limit, more are ready.
+    let mut outcome_if_empty = PopAttemptOutcome::TryAgain;
+    let defer_to_next_round = |name: &str| {
+        subscriptions.mark_ready(key.parent_topic, key.group, name, &broker.suspended_polls)
+    };
 
     for _ in 0..MAX_EXAMINED {
         if builder.is_full() {
             break;
         }
-        let Some(name) = table.take_ready(key) else {
-            outcome_if_empty = PopAttemptOutcome::Nothing;
+        let Some(name) = subscriptions.take_ready(key) else {
+            outcome_if_empty = PopAttemptOutcome::NoMessages;
             break;
         };
-        // A second pop from the same lite topic would look like a repeated attempt. The topic is
-        // marked as ready again when its lease ends.
+        // Skip a lite topic that this attempt has already served, because a second pop with the
+        // same attempt id would redeliver its batch. The lite topic becomes ready again when its
+        // lease ends.
         if served_topics.contains(&name) {
             continue;
         }
 
         let queue = lite::queue_name(key.parent_topic, &name);
         if let Err(error) = check_room(broker, key.group, &queue) {
-            topics_without_room.push((name, error));
+            topics_over_offset_limit.push((name, error));
             continue;
         }
 
         let records_start = builder.records.len();
         match pop_queue(&mut builder, &queue, lease_topic, may_block) {
-            Ok(Some(end)) => {
-                durability.end_phy_offset = end;
+            Ok(Some(lease_record_end)) => {
+                durability.end_phy_offset = lease_record_end;
                 served_topics.push(name);
             }
+            // No message is available, so the lite topic stays out of the ready list.
             Ok(None) => builder.records.truncate(records_start),
             Err(outcome) => {
                 builder.records.truncate(records_start);
                 if matches!(outcome, PopAttemptOutcome::Refused(_)) {
-                    // The rejection may last, for example for a dead letter on a full disk. So let
-                    // the other lite topics go first.
-                    requeue(&name);
+                    // The refusal may persist, for example for a dead letter on a full disk, and
+                    // must not hold up the other lite topics.
+                    defer_to_next_round(&name);
                 } else {
-                    table.put_back(key, name);
+                    // The next attempt, with the disk or more memory if needed, can serve this
+                    // lite topic. So it returns to the current round.
+                    subscriptions.put_back(key, name);
                 }
                 outcome_if_empty = outcome;
                 break;
@@ -128,12 +139,14 @@ pub(super) fn attempt(
         }
     }
 
-    // Requeue these only now, or the loop above would have taken them again.
-    for (name, error) in topics_without_room {
-        requeue(&name);
+    // The lite topics for which the group may not add an offset were kept out of the ready list
+    // until now, or the loop above would have taken them again. Their error is reported unless the
+    // attempt has messages or has stopped at another obstacle.
+    for (name, error) in topics_over_offset_limit {
+        defer_to_next_round(&name);
         if matches!(
             outcome_if_empty,
-            PopAttemptOutcome::Nothing | PopAttemptOutcome::More
+            PopAttemptOutcome::NoMessages | PopAttemptOutcome::TryAgain
         ) {
             outcome_if_empty = PopAttemptOutcome::Refused(error.into());
         }
@@ -142,7 +155,7 @@ pub(super) fn attempt(
     if served_topics.is_empty() {
         return outcome_if_empty;
     }
-    table.note_delivery(key, attempt_id, served_topics);
+    subscriptions.note_delivery(key, attempt_id, served_topics);
     builder.deliver(durability)
 }
 
@@ -166,7 +179,7 @@ pub(super) fn check_room(
 }
 
 /// Marks as ready the lite topics in which a wildcard group has a backlog. Blocks.
-fn scan(
+fn mark_backlogs_ready(
     broker: &BrokerState,
     LiteClientKey {
         parent_topic,
@@ -185,8 +198,9 @@ fn scan(
     }
 }
 
-/// [`SingleQueuePopContext::run`] for the queue of a lite topic. After an error, the lite topic has
-/// to stay in the ready list.
+/// Pops one batch from the queue of a lite topic into `builder`. Returns the log position after its
+/// lease record, or `None` if no message is available. After an error, the caller must return the
+/// lite topic to the ready list.
 fn pop_queue(
     builder: &mut PopResultBuilder<'_>,
     queue: &str,
@@ -195,6 +209,8 @@ fn pop_queue(
 ) -> Result<Option<u64>, PopAttemptOutcome> {
     let broker = builder.broker;
     let group = &*builder.request.group;
+
+    // Do not create an entry in the lease table if there is nothing to deliver or to redeliver.
     let committed = broker.metadata.offsets.query(group, queue, 0);
     let is_caught_up = committed.unwrap_or(0) >= broker.store.max_offset(queue, 0);
     if is_caught_up && broker.pop_leases.find(group, queue).is_none() {
@@ -203,13 +219,14 @@ fn pop_queue(
 
     // Bring the leases in line with offset resets and commits.
     let topic_leases = broker.pop_leases.open(group, queue);
-    let mut lease_queues = topic_leases.lock().ok_or(PopAttemptOutcome::More)?;
+    let mut lease_queues = topic_leases.lock().ok_or(PopAttemptOutcome::TryAgain)?;
     let (reset, committed) = broker.metadata.offsets.position(group, queue, 0);
     let committed = committed.unwrap_or(0);
     let entry = lease_queues.queues.entry(QUEUE);
     let leases = entry.or_insert_with(|| QueuePopLeases::new(committed));
     if let Some(next) = reset {
-        // The log may have leases that are no longer in memory.
+        // Always log the restart, because the log may have leases of this queue that are no longer
+        // in memory.
         leases::log_restart(broker, group, queue, (QUEUE, leases), next);
     }
     if committed > leases.committable_offset() {
@@ -225,6 +242,8 @@ fn pop_queue(
         allows_blocking_reads: may_block,
     };
     let leased = pop.run(lease_queues);
+
+    // Without a new lease, the entry that was opened above may be unused.
     if !matches!(leased, Ok(Some(_))) {
         broker.pop_leases.remove_if_idle(&topic_leases);
     }

@@ -34,8 +34,8 @@ pub(crate) struct LiteConsumerGroupLag {
 
 impl LiteConsumerGroupLag {
     /// Computes the lag of a group; `None` unless it is bound to a parent topic. The rankings have
-    /// at least `ranking_len` rows, if that many lite topics have lag. Reads up to twice as many
-    /// messages, so it may block.
+    /// at least `ranking_len` rows, if that many lite topics have lag. Each row needs one message
+    /// to be read, so this may block.
     pub(crate) fn of(broker: &BrokerState, group: &str, ranking_len: usize) -> Option<Self> {
         let settings = broker.metadata.groups.find(group)?;
         let attributes = LiteGroupAttributes::of(&settings.attributes)?;
@@ -44,7 +44,8 @@ impl LiteConsumerGroupLag {
             ..Self::default()
         };
 
-        // Sum up the lag, and choose the candidates for the rankings without reading any message.
+        // Sum up the lag, and choose the candidates for the rankings without reading any message:
+        // the lite topics with the largest lag, and those whose last message is oldest.
         let ranking_len = ranking_len.max(MIN_RANKED);
         let mut largest = BinaryHeap::new();
         let mut idlest = BinaryHeap::new();
@@ -54,23 +55,30 @@ impl LiteConsumerGroupLag {
             .flatten()
         {
             let first_unacked = first_unacknowledged(broker, group, &attributes, &queue, info);
-            let Some(first) = first_unacked.filter(|first| *first < info.max_offset) else {
+            let Some(first_offset) =
+                first_unacked.filter(|first_offset| *first_offset < info.max_offset)
+            else {
                 continue;
             };
 
-            let count = info.max_offset - first;
+            let count = info.max_offset - first_offset;
             lag.unacked_message_count += count;
             lag.in_flight_message_count += in_flight(broker, group, &queue).min(count);
-            let row = (queue, first, count);
-            keep_smallest(&mut largest, ranking_len, Reverse(count), &row);
-            keep_smallest(&mut idlest, ranking_len, info.last_store_timestamp, &row);
+            let candidate = (queue, first_offset, count);
+            keep_smallest(&mut largest, ranking_len, Reverse(count), &candidate);
+            keep_smallest(
+                &mut idlest,
+                ranking_len,
+                info.last_store_timestamp,
+                &candidate,
+            );
         }
 
         // Read the time of the first unacknowledged message of each candidate.
-        let mut describe = |(queue, first, lag_count): (String, i64, i64)| {
+        let mut describe = |(queue, first_offset, lag_count): (String, i64, i64)| {
             let store_time = broker
                 .store
-                .store_time_at(&queue, 0, first)
+                .store_time_at(&queue, 0, first_offset)
                 .unwrap_or_else(|error| {
                     lag.failed_read = Some(error);
                     None
@@ -84,14 +92,23 @@ impl LiteConsumerGroupLag {
         let by_count: Vec<_> = largest
             .into_sorted_vec()
             .into_iter()
-            .map(|(_, row)| describe(row))
+            .map(|(_, candidate)| describe(candidate))
             .collect();
-        let mut by_age: Vec<_> = idlest.into_iter().map(|(_, row)| describe(row)).collect();
+        let mut by_age: Vec<_> = idlest
+            .into_iter()
+            .map(|(_, candidate)| describe(candidate))
+            .collect();
 
+        // The ranking by age has both kinds of candidates, each once, except those whose time is
+        // unknown.
         by_age.extend_from_slice(&by_count);
-        by_age.retain(|row| row.earliest_unconsumed_timestamp > 0);
-        by_age
-            .sort_by_cached_key(|row| (row.earliest_unconsumed_timestamp, row.lite_topic.clone()));
+        by_age.retain(|candidate| candidate.earliest_unconsumed_timestamp > 0);
+        by_age.sort_by_cached_key(|candidate| {
+            (
+                candidate.earliest_unconsumed_timestamp,
+                candidate.lite_topic.clone(),
+            )
+        });
         by_age.dedup();
 
         lag.top_lite_topics_by_count = by_count;
@@ -180,7 +197,10 @@ pub(crate) fn first_unacknowledged(
 fn in_flight(broker: &BrokerState, group: &str, queue: &str) -> i64 {
     let leased = broker.pop_leases.find(group, queue).and_then(|leases| {
         let lease_queues = leases.lock()?;
-        let counts = lease_queues.queues.values().map(|queue| queue.messages());
+        let counts = lease_queues
+            .queues
+            .values()
+            .map(|queue| queue.message_count());
         Some(counts.sum())
     });
     leased.map_or(0, u64::cast_signed)

@@ -37,8 +37,10 @@ impl From<LiteQuotaExceeded> for RequestError {
     }
 }
 
-/// Applies a subscription change, and waits until it is stored as durably as a message. From now
-/// on, notices for the client go to `connection`, unless that is 0. Blocks.
+/// Applies a subscription change, and waits until it is stored as durably as a message. Blocks.
+///
+/// From now on, notices for the client go to the connection with the id `connection`, unless that
+/// is 0.
 pub(crate) fn change_subscriptions(
     broker: &Arc<BrokerState>,
     principal: &Principal,
@@ -61,6 +63,9 @@ pub(crate) fn change_subscriptions(
         key.parent_topic,
     ))?;
     pop_request::on_master(broker)?;
+
+    // `attributes` is an error unless the group is bound to the topic. Only an addition fails
+    // because of that; a removal is still allowed.
     let settings = broker.metadata.groups.find(key.group);
     let attributes = pop_request::lite_attributes(settings.as_deref(), &request);
 
@@ -74,6 +79,7 @@ pub(crate) fn change_subscriptions(
         &change.lite_topic_set
     };
 
+    // Only an addition is subject to rules such as quotas.
     let table = &broker.lite_subscriptions;
     let rules = if is_adding {
         let attributes = check_addition(broker, &config, &request, change, &attributes, names)?;
@@ -95,9 +101,11 @@ pub(crate) fn change_subscriptions(
 
     // A partial change may reset offsets, which must not miss leases that are still being loaded.
     if matches!(action, PartialAdd | PartialRemove) {
-        leases::wait_loaded(broker)?;
+        leases::block_until_loaded(broker)?;
     }
 
+    // Apply the change. The client then gets no messages until `resume`, so that its offsets can be
+    // reset first. `is_owner` tells whether a lite topic belongs to this broker group.
     let parent = broker.metadata.topics.get(key.parent_topic);
     let is_owner = |name: &str| {
         let owner = parent
@@ -107,19 +115,22 @@ pub(crate) fn change_subscriptions(
     };
     let outcome = table.change(key, action, names, rules, is_owner, connection)?;
 
-    // The subscription has changed, so a failed reset must not skip the steps below.
+    // The subscription has already changed, so the client must be resumed and the change stored
+    // even if a reset fails. That error is returned at the end.
     let reset_result = reset_offsets(broker, key, change, attributes.ok(), &outcome);
     table.resume(key, &broker.suspended_polls);
     for eviction in outcome.evictions {
         notify_unsubscribe(broker, key.group, eviction);
     }
 
-    // A change without effect may be the retry of one that never became durable, so it waits too.
-    // The exception is the complete set, which clients resend periodically.
+    // Wait until the change is durable. A change without effect waits too, because it may be the
+    // retry of one that never became durable. Only an unchanged complete set, which clients resend
+    // periodically, skips the wait if no subscription is still unlogged.
     let must_persist = outcome.is_changed
         || action != CompleteAdd
         || broker.state_log.has_unlogged_subscriptions();
     if must_persist {
+        // An empty state change just logs what is pending, and waits for it.
         broker.change_state(|| Ok::<(), RequestError>(()))?;
     }
     reset_result
@@ -136,8 +147,8 @@ fn check_addition<'a>(
     attributes: &Result<LiteGroupAttributes<'a>, RequestError>,
     names: &BTreeSet<String>,
 ) -> Result<LiteGroupAttributes<'a>, RequestError> {
-    let job = pop_request::job(broker, config, request, -1, None)?;
-    pop_request::check_lite_client(&job, &change.client_id)?;
+    let pop = pop_request::validate_common(broker, config, request, -1, None)?;
+    pop_request::check_lite_client(&pop, &change.client_id)?;
 
     let attributes = attributes.clone()?;
     if attributes.is_wildcard && change.action == LiteSubscriptionAction::PartialAdd {
@@ -167,6 +178,7 @@ fn reset_offsets(
     let mut result = Ok(());
     match change.action {
         PartialAdd => {
+            // A lite topic that was taken over from another client is consumed from its beginning.
             if attributes.is_some_and(|group| group.resets_offset_on_takeover) {
                 for eviction in &outcome.evictions {
                     result = result.and(seek(broker, key, &eviction.lite_topic, FROM_FIRST));
@@ -188,7 +200,8 @@ fn reset_offsets(
     result
 }
 
-/// Resets the group's offset in a lite topic, and ends its leases there. May read from disk.
+/// Resets the group's offset in the lite topic `name` as `option` says, and ends its leases there.
+/// May read from disk.
 fn seek(
     broker: &BrokerState,
     key: LiteClientKey<'_>,
@@ -200,7 +213,8 @@ fn seek(
     let max = store.max_offset(&queue, 0);
 
     let requested = match (option.kind, option.value) {
-        // Without messages, every option means the beginning.
+        // The lite topic has no messages, so every option means offset 0, where the group begins
+        // anyway.
         _ if max == 0 => return Ok(()),
         (LiteOffsetKind::Policy, LiteOffsetOption::POLICY_MIN) => 0,
         (LiteOffsetKind::Policy, LiteOffsetOption::POLICY_MAX) => max,
@@ -215,7 +229,8 @@ fn seek(
     let min = store.min_offset(&queue, 0);
     let target = requested.max(min).min(max);
     match super::lite::check_room(broker, key.group, &queue) {
-        // Without an offset, the group begins there anyway.
+        // The group may not add another offset. It needs none here, because without an offset it
+        // begins at the first message.
         Err(_) if target <= min => return Ok(()),
         room => room?,
     }

@@ -50,7 +50,7 @@ pub(crate) use self::lite::LitePopClient;
 use self::lite::LitePopWakeGuard;
 use self::single_queue::SingleQueuePopContext;
 use crate::append::group_commit::DurabilityRequirement;
-use crate::append::inner::{append, own_topic, queue_of};
+use crate::append::inner::{append, on_demand_topic, queue_of};
 use crate::send::put::busy;
 
 use crate::request_error::RequestError;
@@ -80,10 +80,10 @@ pub(crate) struct ValidatedPopRequest {
     pub(crate) filter_memory: LongPollReservation,
     /// Whether a new group begins at the last message rather than at the first.
     pub(crate) new_group_starts_from_last: bool,
-    /// Set if the group consumes in order. The text identifies this attempt of the consumer, and
-    /// may be empty.
+    /// Set if the group consumes in order. A consumer that has missed a response repeats its
+    /// request with the same id, and gets the same messages again. The id may be empty.
     pub(crate) order_attempt_id: Option<Box<str>>,
-    /// The connection of the consumer, or 0.
+    /// The id of the consumer's connection; 0 if it has none.
     pub(crate) connection_id: u64,
     /// The quota of the consumer's user.
     pub(crate) user_quota: Option<Arc<QuotaLimiter>>,
@@ -105,6 +105,7 @@ impl ValidatedPopRequest {
 #[derive(Debug)]
 pub(crate) struct PopResult {
     pub(crate) pop_time: i64,
+    /// How many more messages the queues that were read have (upstream `restNum`).
     pub(crate) rest_num: i64,
     pub(crate) batches: SmallVec<[PoppedQueueBatch; 4]>,
     /// The records as they are stored.
@@ -132,10 +133,10 @@ pub(crate) struct PoppedQueueBatch {
 
 impl PoppedQueueBatch {
     /// The topic under which the lease table keeps this batch.
-    pub(crate) fn leased_topic<'a>(&'a self, job: &'a ValidatedPopRequest) -> &'a str {
+    pub(crate) fn leased_topic<'a>(&'a self, request: &'a ValidatedPopRequest) -> &'a str {
         self.lite_topic_queue_name
             .as_deref()
-            .unwrap_or(job.topic.name())
+            .unwrap_or(request.topic.name())
     }
 }
 
@@ -143,61 +144,70 @@ impl PoppedQueueBatch {
 #[derive(Debug)]
 pub(crate) enum PopAttemptOutcome {
     Popped(Box<PopResult>),
-    Nothing,
-    /// No message has matched so far, but there are more to examine.
-    More,
+    /// No message is available, so the pop has to wait for one.
+    NoMessages,
+    /// No message was popped, but another attempt may find one: some messages were not examined
+    /// yet, or the state has changed during this attempt.
+    TryAgain,
     /// This queue must be read from disk.
-    Disk(PopQueueId),
+    NeedsDisk(PopQueueId),
     /// The next messages have this many bytes, for which the memory budget has no room now.
-    Memory(usize),
+    NeedsMemory(usize),
     Refused(RequestError),
 }
 
 /// Why a pop ends without messages.
 #[derive(Debug)]
 pub(crate) enum EmptyPopReason {
-    /// No message arrived before the deadline.
-    Nothing,
+    /// No message was found before the deadline, or the pop has ended early because its consumer is
+    /// gone or this broker is not the master.
+    NoMessages,
     /// Too many pops are waiting.
-    TooMany,
+    TooManyWaiting,
     Refused(RequestError),
 }
 
 /// Pops messages, or waits for them until the deadline. Ends early once `is_consumer_present`
-/// returns false.
+/// returns false, or if this broker is not the master.
 pub(crate) async fn pop(
     broker: &Arc<BrokerState>,
-    job: &Arc<ValidatedPopRequest>,
+    request: &Arc<ValidatedPopRequest>,
     deadline: Instant,
     is_consumer_present: impl Fn() -> bool,
 ) -> Result<PopResult, EmptyPopReason> {
-    let _wake_guard = job
+    let _wake_guard = request
         .lite_client
         .as_ref()
-        .map(|lite| LitePopWakeGuard(broker, lite.key(job)));
+        .map(|lite| LitePopWakeGuard(broker, lite.key(request)));
+
+    // `deadline` limits only the wait for new messages. The search for stored messages, including
+    // its waits for quotas and memory, may take until `search_until`.
     let search_until = deadline.max(Instant::now() + MIN_SEARCH_TIME);
 
-    quotas::wait_for_pop(broker, job.quotas(), search_until).await?;
+    quotas::wait_for_pop(broker, request.quotas(), search_until).await?;
 
     // Register before the first attempt, so that a message that arrives during it wakes this pop.
-    let mut waiter = register(broker, job).ok_or(EmptyPopReason::TooMany)?;
+    let mut waiter = register_waiter(broker, request).ok_or(EmptyPopReason::TooManyWaiting)?;
     let mut granted_memory = None;
     let mut quota_slots = None;
     let mut is_last_attempt = false;
 
     loop {
         if !broker.node.is_master() {
-            return Err(EmptyPopReason::Nothing);
+            return Err(EmptyPopReason::NoMessages);
         }
         let loaded = tokio::time::timeout_at(search_until, broker.pop_leases.wait_loaded()).await;
         if loaded.is_err() || !is_consumer_present() {
-            return Err(EmptyPopReason::Nothing);
+            return Err(EmptyPopReason::NoMessages);
         }
 
+        // Try memory first, and go to the disk only if a queue needs it.
         let outcome = {
             let mut memory = granted_memory.take();
-            match attempt_in_memory(broker, job, &mut memory) {
-                PopAttemptOutcome::Disk(queue) => on_disk(broker, job, queue, memory).await,
+            match attempt_in_memory(broker, request, &mut memory) {
+                PopAttemptOutcome::NeedsDisk(queue) => {
+                    attempt_on_blocking_thread(broker, request, queue, memory).await
+                }
                 outcome => outcome,
             }
         };
@@ -205,72 +215,77 @@ pub(crate) async fn pop(
         match outcome {
             PopAttemptOutcome::Popped(popped) => return Ok(*popped),
             PopAttemptOutcome::Refused(refused) => return Err(EmptyPopReason::Refused(refused)),
-            PopAttemptOutcome::Nothing if is_last_attempt => return Err(EmptyPopReason::Nothing),
-            PopAttemptOutcome::Nothing => {}
-            PopAttemptOutcome::Memory(bytes) => {
+            PopAttemptOutcome::NoMessages if is_last_attempt => {
+                return Err(EmptyPopReason::NoMessages);
+            }
+            PopAttemptOutcome::NoMessages => {}
+            PopAttemptOutcome::NeedsMemory(bytes) => {
+                // Wait for the memory, and repeat the attempt with it.
                 let reserving = broker.node.memory.responses.reserve(bytes);
                 let reservation = tokio::time::timeout_at(search_until, reserving).await;
-                granted_memory = Some(reservation.map_err(|_| EmptyPopReason::Nothing)?);
+                granted_memory = Some(reservation.map_err(|_| EmptyPopReason::NoMessages)?);
                 continue;
             }
-            PopAttemptOutcome::More | PopAttemptOutcome::Disk(_)
+            PopAttemptOutcome::TryAgain | PopAttemptOutcome::NeedsDisk(_)
                 if Instant::now() >= search_until =>
             {
-                return Err(EmptyPopReason::Nothing);
+                return Err(EmptyPopReason::NoMessages);
             }
-            PopAttemptOutcome::More | PopAttemptOutcome::Disk(_) => {
+            PopAttemptOutcome::TryAgain | PopAttemptOutcome::NeedsDisk(_) => {
                 tokio::task::yield_now().await;
                 continue;
             }
         }
 
+        // No message is available, so the pop waits. From its first wait on, it counts towards the
+        // quotas for waiting polls.
         if quota_slots.is_none() {
-            quota_slots = Some(quotas::admit_waiting_pop(job.quotas())?);
+            quota_slots = Some(quotas::admit_waiting_pop(request.quotas())?);
         }
 
-        // After the deadline there is one more attempt, because a message may have arrived at the
-        // same moment.
+        // Wait for a wake-up or the deadline. Even the deadline is followed by one last attempt,
+        // because a message may have arrived at the same moment.
         let wakeup = tokio::time::timeout_at(deadline, waiter.woken()).await;
         if !is_consumer_present() {
             // Dropping `waiter` passes the unused wake-up on to the next pop.
-            return Err(EmptyPopReason::Nothing);
+            return Err(EmptyPopReason::NoMessages);
         }
         is_last_attempt = wakeup.is_err();
         waiter.consume_wakeup();
-        waiter = register(broker, job).ok_or(EmptyPopReason::TooMany)?;
+        waiter = register_waiter(broker, request).ok_or(EmptyPopReason::TooManyWaiting)?;
     }
 }
 
 /// Registers a pop to be woken when messages arrive. Returns `None` if too many pops are waiting.
-fn register<'a>(
+fn register_waiter<'a>(
     broker: &'a BrokerState,
-    job: &ValidatedPopRequest,
+    request: &ValidatedPopRequest,
 ) -> Option<SuspendedPopGuard<'a>> {
     broker.suspended_polls.register_pop(SuspendedPopCriteria {
-        group: job.group.clone(),
-        topic: match &job.lite_client {
+        group: request.group.clone(),
+        topic: match &request.lite_client {
             Some(lite) => lite
-                .key(job)
+                .key(request)
                 .waiting_name(lite.subscribes_all_lite_topics)
                 .into(),
-            None => job.topic.name().into(),
+            None => request.topic.name().into(),
         },
-        queue_id: job.queue_id,
-        filter: job.filter.clone(),
-        connection_id: job.connection_id,
+        queue_id: request.queue_id,
+        filter: request.filter.clone(),
+        connection_id: request.connection_id,
     })
 }
 
 /// Runs [`attempt_with_disk`] on a thread that may block.
-async fn on_disk(
+async fn attempt_on_blocking_thread(
     broker: &Arc<BrokerState>,
-    job: &Arc<ValidatedPopRequest>,
+    request: &Arc<ValidatedPopRequest>,
     queue: PopQueueId,
     mut memory: Option<MemoryReservation>,
 ) -> PopAttemptOutcome {
     let (sender, receiver) = oneshot::channel();
     let state = Arc::clone(broker);
-    let request = Arc::clone(job);
+    let request = Arc::clone(request);
     let is_accepted = broker.pools.cold_reads.run(move || {
         let outcome = attempt_with_disk(&state, &request, queue, &mut memory);
 
@@ -281,7 +296,7 @@ async fn on_disk(
     });
 
     if is_accepted {
-        receiver.await.unwrap_or(PopAttemptOutcome::Nothing)
+        receiver.await.unwrap_or(PopAttemptOutcome::NoMessages)
     } else {
         PopAttemptOutcome::Refused(busy())
     }
@@ -291,24 +306,24 @@ async fn on_disk(
 /// redelivered.
 pub(crate) fn release_undelivered(
     broker: &BrokerState,
-    job: &ValidatedPopRequest,
+    request: &ValidatedPopRequest,
     popped: &PopResult,
 ) {
     let mut encoder = PopLeaseRecordEncoder::default();
     let delay_ms = i64::try_from(UNDELIVERED_RELEASE_DELAY.as_millis()).unwrap_or(0);
 
-    for part in &popped.batches {
-        for offset in &part.offsets {
-            let claim = leases::PoppedMessageRef {
-                group: &job.group,
-                topic: part.leased_topic(job),
-                queue: part.queue,
-                batch: part.batch,
+    for popped_batch in &popped.batches {
+        for offset in &popped_batch.offsets {
+            let leased = leases::PoppedMessageRef {
+                group: &request.group,
+                topic: popped_batch.leased_topic(request),
+                queue: popped_batch.queue,
+                batch: popped_batch.batch,
                 offset: *offset,
             };
             leases::extend(
                 broker,
-                &claim,
+                &leased,
                 InvisibleTimeChange::counted(delay_ms),
                 &mut encoder,
             );
@@ -321,55 +336,64 @@ pub(crate) fn release_undelivered(
     broker.store.drive();
 }
 
-/// Pops messages that are in memory, without waiting.
-pub(crate) fn attempt(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> PopAttemptOutcome {
-    if !quotas::may_pop(broker, job.quotas()) {
-        return PopAttemptOutcome::More;
+/// Pops messages that are in memory, without waiting. If a quota requires a wait, the outcome is
+/// [`PopAttemptOutcome::TryAgain`].
+pub(crate) fn attempt(
+    broker: &Arc<BrokerState>,
+    request: &ValidatedPopRequest,
+) -> PopAttemptOutcome {
+    if !quotas::may_pop(broker, request.quotas()) {
+        return PopAttemptOutcome::TryAgain;
     }
-    attempt_in_memory(broker, job, &mut None)
+    attempt_in_memory(broker, request, &mut None)
 }
 
 /// Makes one pass over the queues, and pops the messages that are in memory. `memory` is the
 /// reservation that was granted so far; a result with messages takes it over.
 fn attempt_in_memory(
     broker: &Arc<BrokerState>,
-    job: &ValidatedPopRequest,
+    request: &ValidatedPopRequest,
     memory: &mut Option<MemoryReservation>,
 ) -> PopAttemptOutcome {
+    // Deliver nothing while the leases are being loaded, or while there are too many of them.
     if !broker.pop_leases.is_loaded() || broker.pop_leases.is_full() {
-        return PopAttemptOutcome::Nothing;
+        return PopAttemptOutcome::NoMessages;
     }
 
-    // The attempt with disk creates the lease topic, and logs a new group before its leases.
+    // Leases can be stored only if the lease topic exists, and if all metadata, such as a new
+    // group, is in the log before them. Arranging that blocks, so it is left to the attempt with
+    // disk.
     let lease_topic = match broker.metadata.topics.get(LEASE_TOPIC) {
         Some(topic) if !broker.state_log.has_unlogged_metadata() => topic,
         _ => {
-            let id = job.queue_id.unwrap_or(0);
+            let id = request.queue_id.unwrap_or(0);
             let topic_kind = PopSourceTopicKind::Topic;
-            return PopAttemptOutcome::Disk(PopQueueId { topic_kind, id });
+            return PopAttemptOutcome::NeedsDisk(PopQueueId { topic_kind, id });
         }
     };
-    if let Some(consumer) = &job.lite_client {
-        return lite::attempt(broker, (job, consumer), &lease_topic, memory, false);
+    if let Some(consumer) = &request.lite_client {
+        return lite::attempt(broker, (request, consumer), &lease_topic, memory, false);
     }
 
-    let topic_leases = broker.pop_leases.open(&job.group, job.topic.name());
+    let topic_leases = broker.pop_leases.open(&request.group, request.topic.name());
     let Some(mut lease_queues) = topic_leases.lock() else {
-        return PopAttemptOutcome::Nothing;
+        return PopAttemptOutcome::NoMessages;
     };
     lease_queues.last_pop_at = Some(broker.node.clock.monotonic());
-    let mut builder = PopResultBuilder::new(broker, job, memory);
+    let mut builder = PopResultBuilder::new(broker, request, memory);
 
-    // Each random choice uses its own bits, so that the choices are independent.
+    // Make three random choices: the first queue, whether to read by priority, and whether to read
+    // the retry topics first. Each uses its own bits, so that they are independent.
     let random = broker.pop_leases.next_random();
     let [for_queue, for_retries, for_priority] = [0, 16, 32].map(|shift| (random >> shift) as u16);
-    let highest_first = job.queue_id.is_none() && reads_by_priority(broker, job, for_priority);
+    let highest_first =
+        request.queue_id.is_none() && reads_by_priority(broker, request, for_priority);
     let retries_first = !highest_first && for_retries.is_multiple_of(RETRIES_FIRST);
 
-    'sources: for (topic_kind, topic) in sources(broker, job, retries_first) {
+    'sources: for (topic_kind, topic) in source_topics(broker, request, retries_first) {
         // A requested queue id applies only to the topic itself, not to its retry topics.
         let queue_count = topic.config.read_queue_nums.max(0);
-        let (first_id, queues_to_visit) = match job.queue_id {
+        let (first_id, queues_to_visit) = match request.queue_id {
             Some(id) if topic_kind == PopSourceTopicKind::Topic => (id, queue_count.min(1)),
             _ => (i32::from(for_queue), queue_count),
         };
@@ -379,6 +403,8 @@ fn attempt_in_memory(
                 break 'sources;
             }
 
+            // Go round the queues from `first_id` on, unless they are read by priority. With
+            // `priorityOrderAsc`, the last queue has the highest priority; otherwise the first.
             let id = if !highest_first {
                 (first_id + index) % queue_count
             } else if broker.node.config().priority_order_asc {
@@ -387,6 +413,9 @@ fn attempt_in_memory(
                 index
             };
             let queue_id = PopQueueId { topic_kind, id };
+
+            // Skip a queue that another pop is reading from disk. That pop wakes a consumer when it
+            // is done.
             if lease_queues.queues_being_read.contains(&queue_id) {
                 lease_queues.needs_consumer_wakeup = true;
                 continue;
@@ -395,10 +424,12 @@ fn attempt_in_memory(
                 continue;
             };
 
-            // Go to the disk only if there is nothing to deliver yet.
-            if !builder.read(&mut lease_queues, queue_id, &topic, queue) {
+            // If this queue needs the disk, deliver what the other queues have provided. Go to the
+            // disk only if there is nothing to deliver yet.
+            let needs_disk = !builder.read_from_memory(&mut lease_queues, queue_id, &topic, queue);
+            if needs_disk {
                 if builder.batches.is_empty() {
-                    return PopAttemptOutcome::Disk(queue_id);
+                    return PopAttemptOutcome::NeedsDisk(queue_id);
                 }
                 break 'sources;
             }
@@ -410,39 +441,43 @@ fn attempt_in_memory(
 
 /// Whether this pop reads the queues in priority order, highest first. The group's
 /// `priority.factor` is the percentage of pops that do.
-fn reads_by_priority(broker: &BrokerState, job: &ValidatedPopRequest, random: u16) -> bool {
+fn reads_by_priority(broker: &BrokerState, request: &ValidatedPopRequest, random: u16) -> bool {
     const ALWAYS: u32 = 100;
-    let attributes = &job.topic.config.attributes;
+    let attributes = &request.topic.config.attributes;
     if attributes.get("message.type").map(String::as_str) != Some("PRIORITY") {
         return false;
     }
-    let group = broker.metadata.groups.find(&job.group);
+    let group = broker.metadata.groups.find(&request.group);
     let factor = group.and_then(|group| group.attributes.get("priority.factor")?.parse().ok());
     u32::from(random) % ALWAYS < factor.unwrap_or(ALWAYS)
 }
 
 /// The topics from which the group pops: the requested one, and those of its retry topics that
 /// exist.
-fn sources(
+fn source_topics(
     broker: &BrokerState,
-    job: &ValidatedPopRequest,
+    request: &ValidatedPopRequest,
     retries_first: bool,
 ) -> SmallVec<[(PopSourceTopicKind, Arc<Topic>); 3]> {
     let topics = broker.metadata.topics.table();
     let mut sources = SmallVec::new();
 
     // The topic may have been deleted or created again while the pop was waiting.
-    let light_queue = || broker.metadata.topics.light_queue(job.topic.name());
-    let Some(topic) = topics.get(job.topic.name()).cloned().or_else(light_queue) else {
+    let light_queue = || broker.metadata.topics.light_queue(request.topic.name());
+    let Some(topic) = topics
+        .get(request.topic.name())
+        .cloned()
+        .or_else(light_queue)
+    else {
         return sources;
     };
     sources.push((PopSourceTopicKind::Topic, topic));
 
     for source in [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2] {
-        if let Some(topic) = topics.get(&source.topic(&job.group, job.topic.name()))
+        if let Some(topic) = topics.get(&source.topic(&request.group, request.topic.name()))
             && broker
                 .metadata
-                .owns_pop_retry_topic(topic.name(), &job.group)
+                .owns_pop_retry_topic(topic.name(), &request.group)
         {
             sources.push((source, Arc::clone(topic)));
         }
@@ -478,68 +513,79 @@ impl Drop for PopQueueReadGuard<'_> {
 
 /// Pops messages from one queue, reading from disk if necessary. Blocks.
 ///
-/// For a queue without messages it returns [`PopAttemptOutcome::More`], not
-/// [`PopAttemptOutcome::Nothing`], because other queues may have some.
+/// For a queue without messages it returns [`PopAttemptOutcome::TryAgain`], not
+/// [`PopAttemptOutcome::NoMessages`], because other queues may have some.
 fn attempt_with_disk(
     broker: &Arc<BrokerState>,
-    job: &ValidatedPopRequest,
+    request: &ValidatedPopRequest,
     queue_id: PopQueueId,
     memory: &mut Option<MemoryReservation>,
 ) -> PopAttemptOutcome {
+    // If the lease topic had to be prepared first, the attempt starts over.
     let lease_topic = match prepare_lease_topic(broker) {
         Ok(Some(topic)) => topic,
-        Ok(None) => return PopAttemptOutcome::More,
+        Ok(None) => return PopAttemptOutcome::TryAgain,
         Err(error) => return PopAttemptOutcome::Refused(leases::refusal(&error)),
     };
-    if let Some(consumer) = &job.lite_client {
+    if let Some(consumer) = &request.lite_client {
         if !broker.pop_leases.is_loaded() {
-            return PopAttemptOutcome::More;
+            return PopAttemptOutcome::TryAgain;
         }
-        return lite::attempt(broker, (job, consumer), &lease_topic, memory, true);
+        return lite::attempt(broker, (request, consumer), &lease_topic, memory, true);
     }
 
-    let stored_topic = queue_id.topic_kind.topic(&job.group, job.topic.name());
+    let stored_topic = queue_id
+        .topic_kind
+        .topic(&request.group, request.topic.name());
     let Some(topic) = broker.metadata.topics.get(&stored_topic) else {
-        return PopAttemptOutcome::Nothing;
+        return PopAttemptOutcome::NoMessages;
     };
     let Some(Ok(queue)) = topic.queue(&broker.store, queue_id.id) else {
-        return PopAttemptOutcome::Nothing;
+        return PopAttemptOutcome::NoMessages;
     };
 
-    // Finding the initial offset may read from disk, so do it before taking the lock.
+    // If the group has never read this queue, find its initial offset. That may read from disk, so
+    // do it before taking the lock.
     let offsets = &broker.metadata.offsets;
     let is_first_pop = offsets
-        .query(&job.group, &stored_topic, queue_id.id)
+        .query(&request.group, &stored_topic, queue_id.id)
         .is_none();
-    let initial_offset = is_first_pop.then(|| first_offset(broker, job, queue_id, queue));
+    let initial_offset = is_first_pop.then(|| first_offset(broker, request, queue_id, queue));
 
-    let topic_leases = broker.pop_leases.open(&job.group, job.topic.name());
-    let mut builder = PopResultBuilder::new(broker, job, memory);
+    let topic_leases = broker.pop_leases.open(&request.group, request.topic.name());
+    let mut builder = PopResultBuilder::new(broker, request, memory);
     let mut durability = DurabilityRequirement::nothing(broker);
     let Some(mut lease_queues) = topic_leases.lock() else {
-        return PopAttemptOutcome::Nothing;
+        return PopAttemptOutcome::NoMessages;
     };
 
     // Do not commit an offset for a topic that was deleted meanwhile. A deletion changes the topic
-    // table, then takes this lock, and only then removes the offsets.
+    // table, then takes this lock, and only then removes the offsets. So if the table still has the
+    // topic, any later deletion also removes the offset that is committed here. Light queues are
+    // not in the table, so their identity is not compared.
     let current = broker.metadata.topics.get(&stored_topic);
     let is_same = |current| Arc::ptr_eq(&current, &topic) || store::is_light_queue(&stored_topic);
     if !current.is_some_and(is_same) {
-        return PopAttemptOutcome::More;
-    }
-    if let Some(initial_offset) = initial_offset
-        && offsets
-            .query(&job.group, &stored_topic, queue_id.id)
-            .is_none()
-    {
-        offsets.commit(&job.group, &stored_topic, queue_id.id, initial_offset);
+        return PopAttemptOutcome::TryAgain;
     }
 
-    let leases = builder.position(&mut lease_queues, queue_id, &topic, queue);
-    if leases.is_none() || !lease_queues.queues_being_read.insert(queue_id) {
-        return PopAttemptOutcome::More;
+    // Another pop may have committed an offset since the check above.
+    if let Some(initial_offset) = initial_offset
+        && offsets
+            .query(&request.group, &stored_topic, queue_id.id)
+            .is_none()
+    {
+        offsets.commit(&request.group, &stored_topic, queue_id.id, initial_offset);
     }
-    // `run` releases the lock before this guard takes it.
+
+    // Claim the queue, so that other pops skip it during the read. If another pop has claimed it,
+    // or it has no offset, start over.
+    let leases = builder.sync_leases(&mut lease_queues, queue_id, &topic, queue);
+    if leases.is_none() || !lease_queues.queues_being_read.insert(queue_id) {
+        return PopAttemptOutcome::TryAgain;
+    }
+    // This guard gives up the claim, and takes the lock to do so. That cannot deadlock, because
+    // `run` consumes `lease_queues` and so has released the lock by then.
     let _being_read = PopQueueReadGuard {
         broker,
         topic_leases: &topic_leases,
@@ -556,7 +602,7 @@ fn attempt_with_disk(
     };
     durability.end_phy_offset = match pop.run(lease_queues) {
         Ok(Some(end)) => end,
-        Ok(None) => return PopAttemptOutcome::More,
+        Ok(None) => return PopAttemptOutcome::TryAgain,
         Err(outcome) => return outcome,
     };
     builder.deliver(durability)
@@ -573,7 +619,7 @@ fn prepare_lease_topic(broker: &BrokerState) -> Result<Option<Arc<Topic>>, PutEr
         log.flush_metadata()?;
     }
 
-    let topic = own_topic(broker, LEASE_TOPIC)?;
+    let topic = on_demand_topic(broker, LEASE_TOPIC)?;
     Ok((!needs_setup).then_some(topic))
 }
 
@@ -581,23 +627,27 @@ fn prepare_lease_topic(broker: &BrokerState) -> Result<Option<Arc<Topic>>, PutEr
 /// `getInitOffset`). May read from disk.
 fn first_offset(
     broker: &BrokerState,
-    job: &ValidatedPopRequest,
+    request: &ValidatedPopRequest,
     id: PopQueueId,
     queue: &ConsumeQueue,
 ) -> i64 {
     let min = queue.min_offset();
     let max = queue.max_offset();
-    if min >= max || id.topic_kind != PopSourceTopicKind::Topic || !job.new_group_starts_from_last {
+    if min >= max
+        || id.topic_kind != PopSourceTopicKind::Topic
+        || !request.new_group_starts_from_last
+    {
         return min.min(max);
     }
 
-    // If the queue is young, the consumer was probably started before its first message. If that
-    // cannot be determined because a read fails, skip nothing either.
+    // The group wants to start from the last message. But if the queue is so young that its first
+    // message is still in memory, the consumer was probably started before that message, so skip
+    // nothing. Do the same if the check fails.
     let is_young = || broker.is_in_memory(queue.topic(), id.id, 0);
     if min <= 0 && matches!(is_young(), Ok(Some(true)) | Err(_)) {
         0
     } else {
-        // The last message may have arrived after the consumer's start.
+        // Deliver the last message too, because it may have arrived after the consumer's start.
         max - 1
     }
 }
@@ -614,8 +664,9 @@ struct PopResultBuilder<'a> {
     memory_denied_bytes: Option<usize>,
     batches: SmallVec<[PoppedQueueBatch; 4]>,
     lease_changes: SmallVec<[(PopQueueId, PopLeaseChange); 4]>,
-    writer: PopLeaseRecordEncoder,
+    lease_encoder: PopLeaseRecordEncoder,
     message_count: usize,
+    /// See [`PopResult::rest_num`].
     rest_num: i64,
     /// Whether a queue has messages that were not examined.
     has_unscanned_messages: bool,
@@ -642,7 +693,7 @@ impl<'a> PopResultBuilder<'a> {
             memory_denied_bytes: None,
             batches: SmallVec::new(),
             lease_changes: SmallVec::new(),
-            writer: PopLeaseRecordEncoder::default(),
+            lease_encoder: PopLeaseRecordEncoder::default(),
             message_count: 0,
             rest_num: 0,
             has_unscanned_messages: false,
@@ -667,7 +718,7 @@ impl<'a> PopResultBuilder<'a> {
     }
 
     /// When the leases of this pop expire, in ms since 1970.
-    fn until(&self) -> i64 {
+    fn invisible_until_ms(&self) -> i64 {
         self.pop_time.saturating_add(self.request.invisible_ms)
     }
 
@@ -680,7 +731,12 @@ impl<'a> PopResultBuilder<'a> {
     }
 
     /// A store request for as many messages as still fit into the result.
-    fn request<'r>(&'r self, name: &'r str, id: PopQueueId, offset: i64) -> GetMessageRequest<'r> {
+    fn store_request<'r>(
+        &'r self,
+        name: &'r str,
+        id: PopQueueId,
+        offset: i64,
+    ) -> GetMessageRequest<'r> {
         let remaining_count = self.request.max_count.min(MAX_BATCH) - self.message_count;
         GetMessageRequest {
             topic: name,
@@ -701,7 +757,7 @@ impl<'a> PopResultBuilder<'a> {
     /// Returns the leases of a queue, after applying any offset reset and the commits of other
     /// consumers. Returns `None` if the group has never read from the queue, and the disk is needed
     /// to decide where it begins.
-    fn position<'b>(
+    fn sync_leases<'b>(
         &mut self,
         lease_queues: &'b mut GroupTopicPopLeasesInner,
         id: PopQueueId,
@@ -722,7 +778,9 @@ impl<'a> PopResultBuilder<'a> {
             );
         }
 
-        // Give a new group its initial offset, if that is possible without the disk.
+        // Give a new group its initial offset, unless that needs the disk. Only a group that starts
+        // from the last message of a non-empty queue needs it, and retry topics are always read
+        // from the start.
         let needs_disk = self.request.new_group_starts_from_last
             && id.topic_kind == PopSourceTopicKind::Topic
             && queue.max_offset() > 0;
@@ -737,10 +795,14 @@ impl<'a> PopResultBuilder<'a> {
             .queues
             .entry(id)
             .or_insert_with(|| QueuePopLeases::new(committed));
+
+        // A consumer that pulls may have committed past the leases.
         if committed > leases.committable_offset() {
             leases.skip_to(committed);
         }
 
+        // The group has stopped consuming in order. Its expired messages now go to the retry topic,
+        // so wake the service that moves them.
         if self.request.order_attempt_id.is_none() && leases.is_ordered() {
             leases.forget_order();
             self.broker.pop_leases.signal().wake();
@@ -748,32 +810,36 @@ impl<'a> PopResultBuilder<'a> {
         Some(leases)
     }
 
-    /// Reads the next messages of a queue from memory. Returns false if the disk is needed.
-    fn read(
+    /// Adds the next messages of a queue to the result, if it has any for this pop. Reads only from
+    /// memory, and returns false if the disk is needed.
+    fn read_from_memory(
         &mut self,
         lease_queues: &mut GroupTopicPopLeasesInner,
         id: PopQueueId,
         topic: &Topic,
         queue: &Arc<ConsumeQueue>,
     ) -> bool {
-        let Some(leases) = self.position(lease_queues, id, topic, queue) else {
+        let Some(leases) = self.sync_leases(lease_queues, id, topic, queue) else {
             return false;
         };
         let next_offset = leases.next_pop_offset();
         match self.decide(leases) {
             OrderedPopDecision::Next(_) => {}
-            OrderedPopDecision::Taken => return true,
-            OrderedPopDecision::Again(_) => return false,
+            // Another consumer holds this ordered queue, so there is nothing to read.
+            OrderedPopDecision::Blocked => return true,
+            // Only the attempt with disk redelivers the messages of an ordered queue.
+            OrderedPopDecision::Redeliver(_) => return false,
         }
         if next_offset == queue.max_offset() {
             return true;
         }
 
         // The store request borrows `self`, so the buffer is moved out during the read.
+        // `self.records` is then empty, so the request's byte limit has to be corrected.
         let records_start = self.records.len();
         let mut records = std::mem::take(&mut self.records);
         let outcome = {
-            let mut request = self.request(topic.name(), id, next_offset);
+            let mut request = self.store_request(topic.name(), id, next_offset);
             request.max_bytes = self.max_bytes.saturating_sub(records_start);
             self.broker
                 .store
@@ -787,21 +853,24 @@ impl<'a> PopResultBuilder<'a> {
                 false
             }
             NonBlockingGetOutcome::Done(_) if !self.reserve(self.records.len()) => {
+                // The memory budget has no room for these records. Discard them, and note how much
+                // memory another attempt needs.
                 self.memory_denied_bytes = Some(self.records.len());
                 self.has_unscanned_messages = true;
                 self.records.truncate(records_start);
                 true
             }
             NonBlockingGetOutcome::Done(result) => {
-                self.take(lease_queues, id, queue, &result, records_start);
+                self.prepare_lease(lease_queues, id, queue, &result, records_start);
                 true
             }
         }
     }
 
-    /// Prepares the leases for the records that were read from a queue, which begin at
-    /// `records_start` in the buffer.
-    fn take(
+    /// Prepares the lease on the records that were read from a queue, which begin at
+    /// `records_start` in the buffer, and adds them to the result as a batch. The lease takes
+    /// effect only in [`Self::finish`].
+    fn prepare_lease(
         &mut self,
         lease_queues: &mut GroupTopicPopLeasesInner,
         id: PopQueueId,
@@ -809,6 +878,8 @@ impl<'a> PopResultBuilder<'a> {
         result: &GetMessageResult,
         records_start: usize,
     ) {
+        // These statuses tell where the next read begins, even if no message was found. After any
+        // other status, the queue is left as it is.
         let next_offset = match result.status {
             GetMessageStatus::Found
             | GetMessageStatus::NoMatchedMessage
@@ -851,7 +922,7 @@ impl<'a> PopResultBuilder<'a> {
             return;
         }
 
-        let times = (self.pop_time, self.until());
+        let times = (self.pop_time, self.invisible_until_ms());
         let Some(change) = leases.lease(&offsets, next_offset, times, order) else {
             self.records.truncate(records_start);
             return;
@@ -859,7 +930,7 @@ impl<'a> PopResultBuilder<'a> {
 
         let group = &*self.request.group;
         let topic = self.request.topic.name();
-        self.writer.push(group, topic, id, &change);
+        self.lease_encoder.push(group, topic, id, &change);
         self.message_count += offsets.len();
         if let PopLeaseChange::Leased { id: batch, .. } = &change {
             self.batches.push(PoppedQueueBatch {
@@ -874,7 +945,8 @@ impl<'a> PopResultBuilder<'a> {
         self.lease_changes.push((id, change));
     }
 
-    /// Appends the prepared leases to the log, and only then lets them take effect.
+    /// Appends the prepared leases to the log, and only then lets them take effect. Returns the
+    /// popped messages or, if there are none, what the pop should do next.
     fn finish(
         mut self,
         topic_leases: &GroupTopicPopLeases,
@@ -884,8 +956,8 @@ impl<'a> PopResultBuilder<'a> {
         let broker = self.broker;
         let ack_epoch = broker.pending_send_acks.epoch();
         let mut end_phy_offset = 0;
-        if !self.writer.is_empty() {
-            match append_leases(broker, lease_topic, self.writer.body()) {
+        if !self.lease_encoder.is_empty() {
+            match append_leases(broker, lease_topic, self.lease_encoder.body()) {
                 Ok(appended) => end_phy_offset = appended.end_phy_offset,
                 Err(error) => return PopAttemptOutcome::Refused(leases::refusal(&error)),
             }
@@ -893,14 +965,15 @@ impl<'a> PopResultBuilder<'a> {
 
         if self.batches.is_empty() {
             return if let Some(bytes) = self.memory_denied_bytes {
-                PopAttemptOutcome::Memory(bytes)
+                PopAttemptOutcome::NeedsMemory(bytes)
             } else if self.has_unscanned_messages {
-                PopAttemptOutcome::More
+                PopAttemptOutcome::TryAgain
             } else {
-                PopAttemptOutcome::Nothing
+                PopAttemptOutcome::NoMessages
             };
         }
 
+        // Apply the leases. The pull offset records how far each queue has been delivered.
         let offsets = &broker.metadata.offsets;
         let GroupTopicPopLeases { group, topic, .. } = topic_leases;
         for (id, change) in self.lease_changes.drain(..) {
@@ -910,7 +983,7 @@ impl<'a> PopResultBuilder<'a> {
                 offsets.commit_pull_offset(group, &stored_topic, id.id, leases.next_pop_offset());
             }
         }
-        broker.pop_leases.schedule_expiry(self.until());
+        broker.pop_leases.schedule_expiry(self.invisible_until_ms());
 
         self.deliver(DurabilityRequirement {
             ack_level: SendAckLevel::Confirmed,
@@ -925,24 +998,27 @@ impl<'a> PopResultBuilder<'a> {
     fn deliver(self, durability: DurabilityRequirement) -> PopAttemptOutcome {
         let broker = self.broker;
         let node = &self.broker.node;
-        let job = self.request;
+        let request = self.request;
 
         let count = self.message_count as u64;
         let bytes = self.records.len() as u64;
-        let group_stats = job.topic.group_stats(&node.stats, &job.group);
+        let group_stats = request.topic.group_stats(&node.stats, &request.group);
         node.stats.get(&group_stats, count, bytes);
-        job.quotas()
+        request
+            .quotas()
             .charge_poll((count, bytes), || node.clock.monotonic());
 
-        // Several ordered queues can become free at once, with one wake-up for all of them.
-        let may_leave_queues = job.order_attempt_id.is_some() && job.queue_id.is_none();
+        // Wake the next waiting pop if this one may have left messages. That is always assumed for
+        // an ordered pop from any queue: several ordered queues can become free with a single
+        // wake-up, and this pop may not have taken them all.
+        let may_leave_queues = request.order_attempt_id.is_some() && request.queue_id.is_none();
         let polls = &broker.suspended_polls;
-        if let Some(consumer) = &job.lite_client {
+        if let Some(consumer) = &request.lite_client {
             broker
                 .lite_subscriptions
-                .wake_if_ready(consumer.key(job), polls);
+                .wake_if_ready(consumer.key(request), polls);
         } else if self.rest_num > 0 || self.has_unscanned_messages || may_leave_queues {
-            polls.wake_pop(job.topic.name(), &job.group);
+            polls.wake_pop(request.topic.name(), &request.group);
         }
 
         PopAttemptOutcome::Popped(Box::new(PopResult {
@@ -983,15 +1059,15 @@ fn append_leases(
 
 /// Whether a pop would find a message now. An ordered queue is skipped while another consumer holds
 /// messages from it.
-fn has_message(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> bool {
-    let topic_leases = broker.pop_leases.find(&job.group, job.topic.name());
+fn has_message(broker: &Arc<BrokerState>, request: &ValidatedPopRequest) -> bool {
+    let topic_leases = broker.pop_leases.find(&request.group, request.topic.name());
     let lease_queues = topic_leases
         .as_ref()
         .and_then(|topic_leases| topic_leases.lock());
     let now = broker.node.clock.now_ms();
 
-    for (topic_kind, topic) in sources(broker, job, false) {
-        let ids = match job.queue_id {
+    for (topic_kind, topic) in source_topics(broker, request, false) {
+        let ids = match request.queue_id {
             Some(id) if topic_kind == PopSourceTopicKind::Topic => id..id + 1,
             _ => 0..topic.config.read_queue_nums,
         };
@@ -1000,7 +1076,7 @@ fn has_message(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> bool {
             let leases = lease_queues
                 .as_ref()
                 .and_then(|locked| locked.queues.get(&queue_id));
-            if queue_has_message(broker, job, &topic, queue_id, leases, now) {
+            if queue_has_message(broker, request, &topic, queue_id, leases, now) {
                 return true;
             }
         }
@@ -1008,10 +1084,11 @@ fn has_message(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> bool {
     false
 }
 
-/// Whether a pop would find a message in one queue of `topic`, given the group's leases there.
+/// Whether a pop would find a message in one queue of `topic`, given the group's leases there. The
+/// pop's filter is not applied to a retry topic.
 fn queue_has_message(
     broker: &BrokerState,
-    job: &ValidatedPopRequest,
+    request: &ValidatedPopRequest,
     topic: &Topic,
     PopQueueId { topic_kind, id }: PopQueueId,
     leases: Option<&QueuePopLeases>,
@@ -1021,47 +1098,51 @@ fn queue_has_message(
         return false;
     };
 
-    let next_offset = match (leases, &job.order_attempt_id) {
+    let next_offset = match (leases, &request.order_attempt_id) {
         (Some(leases), Some(attempt)) => match leases.next_ordered(attempt, now) {
             OrderedPopDecision::Next(offset) => offset,
-            OrderedPopDecision::Again(_) => return true,
-            OrderedPopDecision::Taken => return false,
+            OrderedPopDecision::Redeliver(_) => return true,
+            OrderedPopDecision::Blocked => return false,
         },
         (Some(leases), None) => leases.next_pop_offset(),
         (None, _) => {
-            let committed = broker.metadata.offsets.query(&job.group, topic.name(), id);
+            let committed = broker
+                .metadata
+                .offsets
+                .query(&request.group, topic.name(), id);
             committed.unwrap_or_else(|| queue.min_offset())
         }
     };
 
     let is_retry_topic = topic_kind != PopSourceTopicKind::Topic;
     next_offset < queue.max_offset()
-        && (is_retry_topic || may_match(broker, job, queue, next_offset))
+        && (is_retry_topic || may_match(broker, request, queue, next_offset))
 }
 
-/// Whether the filter may match a message at or after this offset. Only memory is read, so the
-/// result is true if there are too many messages to examine, or if they are on disk.
+/// Whether the filter may match a message at or after this offset. This makes a single read from
+/// memory, so the result is also true if that read leaves messages unexamined, or if they are on
+/// disk.
 fn may_match(
     broker: &BrokerState,
-    job: &ValidatedPopRequest,
+    request: &ValidatedPopRequest,
     queue: &ConsumeQueue,
     offset: i64,
 ) -> bool {
-    if matches!(job.filter, SubscriptionFilter::All) {
+    if matches!(request.filter, SubscriptionFilter::All) {
         return true;
     }
 
-    let request = GetMessageRequest {
+    let store_request = GetMessageRequest {
         topic: queue.topic(),
         queue_id: queue.queue_id(),
         offset,
         max_count: 1,
         max_bytes: usize::MAX,
-        filter: job.filter.as_filter(),
+        filter: request.filter.as_filter(),
     };
     match broker
         .store
-        .get_message(None, &request, &mut BytesMut::new())
+        .get_message(None, &store_request, &mut BytesMut::new())
     {
         NonBlockingGetOutcome::Done(result) => {
             let has_more = result.next_begin_offset < result.max_offset;
@@ -1071,48 +1152,63 @@ fn may_match(
     }
 }
 
-/// Waits up to `wait` until a pop would find a message. Returns two flags: whether there is a
-/// message, and whether the wait was rejected because too many consumers are waiting.
+/// The result of [`wait_for_message`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MessageWaitOutcome {
+    /// A pop would find a message now.
+    Available,
+    /// No message became available in time.
+    TimedOut,
+    /// The wait was rejected, because too many consumers are waiting.
+    TooManyWaiting,
+}
+
+/// Waits up to `wait` until a pop would find a message, without popping it.
 pub(crate) async fn wait_for_message(
     broker: &Arc<BrokerState>,
-    job: &ValidatedPopRequest,
+    request: &ValidatedPopRequest,
     wait: Duration,
-) -> (bool, bool) {
+) -> MessageWaitOutcome {
     let deadline = Instant::now() + wait;
     loop {
-        let Some(waiter) = register(broker, job) else {
-            return (false, true);
+        // Register before the check, so that a message that arrives after it wakes this request.
+        let Some(waiter) = register_waiter(broker, request) else {
+            return MessageWaitOutcome::TooManyWaiting;
         };
-        if has_message(broker, job) {
-            return (true, false);
+        if has_message(broker, request) {
+            return MessageWaitOutcome::Available;
         }
 
-        let Ok(_slots) = job.quotas().admit_waiting_poll() else {
-            return (false, true);
+        let Ok(_slots) = request.quotas().admit_waiting_poll() else {
+            return MessageWaitOutcome::TooManyWaiting;
         };
         let wakeup = tokio::time::timeout_at(deadline, waiter.woken()).await;
         if wakeup.is_err() {
-            return (has_message(broker, job), false);
+            return if has_message(broker, request) {
+                MessageWaitOutcome::Available
+            } else {
+                MessageWaitOutcome::TimedOut
+            };
         }
-        // The wake-up is passed on when `waiter` is dropped, because this request takes no
-        // message.
+        // This request takes no message, so it does not consume the wake-up. Dropping `waiter`
+        // passes the wake-up on to the next waiting pop.
     }
 }
 
 /// Reads messages without leasing them, for PEEK_MESSAGE. Returns their records, and the number of
 /// messages that follow them. Blocks.
-pub(crate) fn peek(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> (BytesMut, i64) {
-    let topic_leases = broker.pop_leases.find(&job.group, job.topic.name());
+pub(crate) fn peek(broker: &Arc<BrokerState>, request: &ValidatedPopRequest) -> (BytesMut, i64) {
+    let topic_leases = broker.pop_leases.find(&request.group, request.topic.name());
     let memory = &mut None;
-    let mut builder = PopResultBuilder::new(broker, job, memory);
-    let name = job.topic.name();
-    let queues = match job.queue_id {
+    let mut builder = PopResultBuilder::new(broker, request, memory);
+    let name = request.topic.name();
+    let queues = match request.queue_id {
         Some(id) => id..id + 1,
-        None => 0..job.topic.config.read_queue_nums,
+        None => 0..request.topic.config.read_queue_nums,
     };
 
     for id in queues {
-        let Some(Ok(queue)) = job.topic.queue(&broker.store, id) else {
+        let Some(Ok(queue)) = request.topic.queue(&broker.store, id) else {
             continue;
         };
         let queue_id = PopQueueId {
@@ -1120,6 +1216,8 @@ pub(crate) fn peek(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> (Byt
             id,
         };
 
+        // Begin where the next pop would: after the leased messages, or else at the committed
+        // offset.
         let lease_queues = topic_leases
             .as_ref()
             .and_then(|topic_leases| topic_leases.lock());
@@ -1129,7 +1227,7 @@ pub(crate) fn peek(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> (Byt
                 .get(&queue_id)
                 .map(QueuePopLeases::next_pop_offset)
         });
-        let committed = || broker.metadata.offsets.query(&job.group, name, id);
+        let committed = || broker.metadata.offsets.query(&request.group, name, id);
         let start_offset = next_pop_offset
             .or_else(committed)
             .unwrap_or(0)
@@ -1139,8 +1237,8 @@ pub(crate) fn peek(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> (Byt
         let mut end_offset = start_offset;
         if !builder.is_full() {
             let mut records = std::mem::take(&mut builder.records);
-            let request = builder.request(name, queue_id, start_offset);
-            let result = broker.store.get_message_cold(&request, &mut records);
+            let store_request = builder.store_request(name, queue_id, start_offset);
+            let result = broker.store.get_message_cold(&store_request, &mut records);
             builder.records = records;
             builder.message_count += result.message_count as usize;
             end_offset += i64::from(result.message_count);

@@ -50,14 +50,14 @@ pub(crate) struct PopOptions<'a> {
     pub(crate) connection_id: u64,
 }
 
-/// Checks a pop request with all its options.
+/// Checks a pop request with all its options, and charges its connection to the quotas.
 pub(crate) fn validate(
     broker: &Arc<BrokerState>,
     config: &BrokerConfig,
     request: &Authorized<ConsumeAuthorizationRequest<'_>>,
     options: PopOptions<'_>,
 ) -> Result<ValidatedPopRequest, RequestError> {
-    let mut job = job(
+    let mut pop = validate_common(
         broker,
         config,
         request,
@@ -65,25 +65,26 @@ pub(crate) fn validate(
         options.order_attempt_id,
     )?;
 
+    // A pop from lite topics has a client instead of a filter.
     if let Some(client_id) = options.lite_client_id {
-        check_lite_client(&job, client_id)?;
-        let settings = broker.metadata.groups.find(&job.group);
-        job.lite_client = Some(LitePopClient {
+        check_lite_client(&pop, client_id)?;
+        let settings = broker.metadata.groups.find(&pop.group);
+        pop.lite_client = Some(LitePopClient {
             client_id: client_id.into(),
             user: request.principal().user().map(Box::from),
             subscribes_all_lite_topics: lite_attributes(settings.as_deref(), request)?.is_wildcard,
         });
     } else {
-        set_filter(broker, config, &mut job, options.filter_type_and_expression)?;
+        set_filter(broker, config, &mut pop, options.filter_type_and_expression)?;
     }
 
-    job.quotas().admit_connection(options.quota_permits)?;
+    pop.quotas().admit_connection(options.quota_permits)?;
     let requested_count = usize::try_from(options.max_count).unwrap_or(0);
-    job.max_count = requested_count.clamp(1, job.quotas().limit(QuotaKind::MessagesOut));
-    job.invisible_ms = options.invisible_ms;
-    job.new_group_starts_from_last = options.new_group_starts_from_last;
-    job.connection_id = options.connection_id;
-    Ok(job)
+    pop.max_count = requested_count.clamp(1, pop.quotas().limit(QuotaKind::MessagesOut));
+    pop.invisible_ms = options.invisible_ms;
+    pop.new_group_starts_from_last = options.new_group_starts_from_last;
+    pop.connection_id = options.connection_id;
+    Ok(pop)
 }
 
 /// Compiles the filter of a pop, and reserves its memory. An empty expression matches every
@@ -91,20 +92,21 @@ pub(crate) fn validate(
 pub(crate) fn set_filter(
     broker: &BrokerState,
     config: &BrokerConfig,
-    job: &mut ValidatedPopRequest,
+    pop: &mut ValidatedPopRequest,
     (kind, expression): (&str, &str),
 ) -> Result<(), RequestError> {
     if !expression.is_empty() {
-        job.filter =
+        pop.filter =
             subscription::of_request(broker, config, kind, Some(expression))?.exact(expression);
-        let memory = job.filter.reserve(&broker.node.memory);
-        job.filter_memory = memory.ok_or_else(no_memory_for_poll)?;
+        let memory = pop.filter.reserve(&broker.node.memory);
+        pop.filter_memory = memory.ok_or_else(no_memory_for_poll)?;
     }
     Ok(())
 }
 
-/// Runs the checks that all pop-like requests share, and returns a pop with default options.
-pub(crate) fn job(
+/// Runs the checks that all pop-like requests share, and returns a pop with default options. A
+/// negative `queue_id` means any queue.
+pub(crate) fn validate_common(
     broker: &Arc<BrokerState>,
     config: &BrokerConfig,
     request: &Authorized<ConsumeAuthorizationRequest<'_>>,
@@ -118,7 +120,8 @@ pub(crate) fn job(
     let topic = readable_topic(broker, config, topic_name, queue_id)?;
     let settings = consuming_group(broker, config, group, topic_name)?;
 
-    // A lite consumer group has no offsets on the parent topic itself.
+    // Popping gives the group offsets in the topic, so check the limit on their number. A lite
+    // consumer group is exempt, because its offsets are in the lite topics instead.
     let is_lite_group = topic.is_lite_parent && settings.attributes.contains_key(lite::BIND_TOPIC);
     if !is_lite_group {
         broker
@@ -167,7 +170,8 @@ fn no_permission(remark: String) -> RequestError {
     RequestError::new(response_code::NO_PERMISSION, remark)
 }
 
-/// Returns the topic with this name, if messages may be popped from its queue `queue_id`.
+/// Returns the topic with this name, if messages may be popped from its queue `queue_id`. A
+/// negative id means any queue.
 #[inline]
 fn readable_topic(
     broker: &BrokerState,
@@ -216,7 +220,8 @@ fn consuming_group(
     group: &str,
     topic: &str,
 ) -> Result<Arc<SubscriptionGroupConfig>, RequestError> {
-    // Light queue groups exist without being created, so their names have not been validated.
+    // The name of a group is validated when the group is created. Light queue groups exist without
+    // being created, so validate their names here.
     if store::is_light_queue(group)
         && let Err(error) = validate_group(group)
     {
@@ -248,11 +253,11 @@ fn consuming_group(
 
 /// Checks that the topic of a pop has lite topics, and that the client id has a valid length.
 pub(super) fn check_lite_client(
-    job: &ValidatedPopRequest,
+    pop: &ValidatedPopRequest,
     client_id: &str,
 ) -> Result<(), RequestError> {
-    let remark = if !job.topic.is_lite_parent {
-        let name = job.topic.name();
+    let remark = if !pop.topic.is_lite_parent {
+        let name = pop.topic.name();
         format!("the topic {name} has no lite topics: it needs the attribute message.type=LITE")
     } else if !(1..=MAX_LITE_CLIENT_ID_BYTES).contains(&client_id.len()) {
         format!("the id of a client must have 1 to {MAX_LITE_CLIENT_ID_BYTES} bytes")
@@ -298,8 +303,10 @@ pub(crate) fn topic_of(broker: &BrokerState, topic: &str) -> Result<Arc<Topic>, 
     })
 }
 
-pub(crate) fn revive_queue_id(job: &ValidatedPopRequest) -> i32 {
-    match job.order_attempt_id {
+/// The revive queue id in responses and receipt handles. This broker has no revive queues, so the
+/// id only tells whether the pop is ordered.
+pub(crate) fn revive_queue_id(pop: &ValidatedPopRequest) -> i32 {
+    match pop.order_attempt_id {
         Some(_) => ORDERED,
         None => 0,
     }
@@ -308,14 +315,14 @@ pub(crate) fn revive_queue_id(job: &ValidatedPopRequest) -> i32 {
 /// The handle of a popped message.
 pub(crate) fn handle(
     broker: &BrokerState,
-    job: &ValidatedPopRequest,
+    pop: &ValidatedPopRequest,
     part: &PoppedQueueBatch,
     offset: i64,
 ) -> ReceiptHandle {
     ReceiptHandle {
         batch: part.batch,
-        invisible_ms: job.invisible_ms,
-        revive_queue_id: revive_queue_id(job),
+        invisible_ms: pop.invisible_ms,
+        revive_queue_id: revive_queue_id(pop),
         queue: part.queue,
         broker_name: broker.node.name().into(),
         queue_offset: offset,

@@ -12,7 +12,8 @@ pub(super) fn may_pop(broker: &BrokerState, quotas: RequestQuotaLimiters<'_>) ->
 }
 
 /// Waits until the quotas allow a pop to read. If that would be after `deadline`, waits until the
-/// deadline and returns no messages, because a rejected consumer would retry immediately.
+/// deadline and ends the pop without messages. It does not reject the pop right away, because the
+/// consumer would retry immediately.
 pub(super) async fn wait_for_pop(
     broker: &BrokerState,
     quotas: RequestQuotaLimiters<'_>,
@@ -25,7 +26,7 @@ pub(super) async fn wait_for_pop(
     let remaining = deadline.saturating_duration_since(Instant::now());
     let delay = quotas.admit_poll(remaining, broker.node.clock.monotonic());
     tokio::time::sleep(delay.unwrap_or(remaining)).await;
-    delay.map(drop).map_err(|_| EmptyPopReason::Nothing)
+    delay.map(drop).map_err(|_| EmptyPopReason::NoMessages)
 }
 
 /// Counts a waiting pop towards the quotas for long polls.
@@ -33,5 +34,5 @@ pub(super) fn admit_waiting_pop(
     quotas: RequestQuotaLimiters<'_>,
 ) -> Result<LongPollQuotaPermits, EmptyPopReason> {
     let slots = quotas.admit_waiting_poll();
-    slots.map_err(|_| EmptyPopReason::TooMany)
+    slots.map_err(|_| EmptyPopReason::TooManyWaiting)
 }

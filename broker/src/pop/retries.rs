@@ -21,7 +21,7 @@ use protocol::message::{
 use store::PutError;
 
 use super::leases::record_at;
-use crate::append::inner::{BrokerProducedMessage, append_inner, copy_of, own_topic};
+use crate::append::inner::{BrokerProducedMessage, append_inner, copy_of, on_demand_topic};
 use crate::append::properties::{LIGHT_QUEUE_PROPERTIES, remove_properties};
 
 /// A group is no longer considered to pop a topic after this long without a pop request.
@@ -30,7 +30,7 @@ const POP_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_BATCH_MESSAGES: usize = 64;
 /// The timeout for flushing moved messages.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
-/// When a consumer has first popped a message, in ms since 1970 (upstream).
+/// The property that says when a message was first popped, in ms since 1970, as in upstream.
 const FIRST_POP_TIME: &str = "1ST_POP_TIME";
 
 /// The properties of a message that is sent back with the delay level `delay`, or 0 for a dead
@@ -59,8 +59,9 @@ pub(crate) fn retry_properties(record: &MessageRecordView<'_>, delay: i32) -> Ve
     properties
 }
 
-/// The properties of a record, with `topic` as its original topic. A retry or a dead letter keeps
-/// the original topic that it already names; no other message is trusted to name one.
+/// The properties of a record, with `RETRY_TOPIC` set to `topic` as its original topic. A retry or
+/// a dead letter that already has this property keeps its value. In any other message, the value
+/// comes from the producer and is overwritten.
 fn with_original_topic(record: &MessageRecordView<'_>, topic: &[u8]) -> Vec<u8> {
     let mut properties = record.properties.to_vec();
     let was_returned = [RETRY_GROUP_TOPIC_PREFIX, DLQ_GROUP_TOPIC_PREFIX]
@@ -72,7 +73,8 @@ fn with_original_topic(record: &MessageRecordView<'_>, topic: &[u8]) -> Vec<u8> 
     properties
 }
 
-/// The retry topics that hold only what this group has popped from this topic.
+/// The existing pop retry topics of this group and topic, except those whose name is also that of
+/// another group's retry topic.
 pub(crate) fn pop_retry_topics(broker: &BrokerState, group: &str, topic: &str) -> Vec<String> {
     let metadata = &broker.metadata;
     let is_shared = |name: &str| {
@@ -87,8 +89,8 @@ pub(crate) fn pop_retry_topics(broker: &BrokerState, group: &str, topic: &str) -
         .collect()
 }
 
-/// The retry topic for messages that a group has popped from `topic`. From now on it belongs to the
-/// group. It is created if it is missing, which blocks.
+/// Returns the retry topic for messages that a group has popped from `topic`, and marks it as
+/// belonging to that group. Creates the retry topic if it is missing, which blocks.
 fn claim_pop_retry_topic(
     broker: &BrokerState,
     group: &str,
@@ -100,7 +102,7 @@ fn claim_pop_retry_topic(
         broker.metadata.pop_retry_kind(group, topic)
     };
     let name = kind.topic(group, topic);
-    let mut retry_topic = own_topic(broker, &name)?;
+    let mut retry_topic = on_demand_topic(broker, &name)?;
 
     // With separate retry queues, the retry topic needs as many queues as the original topic.
     let topics = &broker.metadata.topics;
@@ -111,18 +113,19 @@ fn claim_pop_retry_topic(
             .config
             .read_queue_nums
             .max(original.config.write_queue_nums);
-        // It never shrinks, because its last queues may have retries.
+        // Only ever add queues, because a removed queue might still have retries.
         if retry_topic.config.read_queue_nums < queue_count {
             topics.update([TopicConfig {
                 read_queue_nums: queue_count,
                 write_queue_nums: queue_count,
                 ..retry_topic.config.clone()
             }])?;
-            retry_topic = own_topic(broker, &name)?;
+            retry_topic = on_demand_topic(broker, &name)?;
         }
     }
 
-    // An offset in each queue marks the topic as the group's.
+    // Different pairs of a group and a topic can yield the same retry topic name. The group's
+    // offsets in the retry topic mark it as the owner, so give it one in each queue.
     let offsets = &broker.metadata.offsets;
     for id in 0..retry_topic.config.read_queue_nums.max(1) {
         if offsets.query(group, &name, id).is_none() {
@@ -205,7 +208,7 @@ fn returned_properties(
 }
 
 /// Moves the retries of groups that have switched between pulling and popping. `became_master_at`
-/// is when this broker became master.
+/// is when this broker became master, on the monotonic clock.
 pub(super) fn migrate_retries(broker: &Arc<BrokerState>, became_master_at: Duration) {
     let now = broker.node.clock.monotonic();
     let was_popped_recently = |topic_leases: &GroupTopicPopLeases| {
@@ -215,17 +218,21 @@ pub(super) fn migrate_retries(broker: &Arc<BrokerState>, became_master_at: Durat
         last_pop_at.is_some_and(|time| now.saturating_sub(time) < POP_IDLE_TIMEOUT)
     };
 
+    // A group that pops gets the messages that remain in its pull retry topic.
     for topic_leases in broker.pop_leases.all() {
         if was_popped_recently(&topic_leases) {
             migrate_to_pop(broker, &topic_leases);
         }
     }
 
-    // A new master knows of no earlier pops, so it first gives popping consumers time to show up.
+    // The opposite direction relies on the absence of pops. A new master knows of no earlier pops,
+    // so it first gives popping consumers time to show up.
     if now.saturating_sub(became_master_at) < POP_IDLE_TIMEOUT {
         return;
     }
 
+    // A group pulls if its members subscribe to its pull retry topic. For each topic that it no
+    // longer pops, it gets the messages that remain in the pop retry topics.
     for (group, members) in broker.clients.consumers.all() {
         let pull_retry_topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
         if members.subscription(&pull_retry_topic).is_none() {
@@ -243,8 +250,8 @@ pub(super) fn migrate_retries(broker: &Arc<BrokerState>, became_master_at: Durat
 
             for source in [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2] {
                 let pop_retry_topic = source.topic(&group, &topic);
-                // The Java client 5.x pulls from this topic itself if the broker assigns its queues
-                // (request code 400).
+                // Leave a pop retry topic alone if a member subscribes to it. The Java client 5.x
+                // does that if the broker assigns its queues (request code 400).
                 if members.subscription(&pop_retry_topic).is_none() {
                     migrate_to_pull(broker, &group, &topic, source);
                 }
@@ -276,10 +283,13 @@ fn migrate_to_pull(
             let lease_queues = topic_leases.lock()?;
             Some(lease_queues.queues.get(&queue)?.next_pop_offset())
         };
+
+        // Move only the messages that were never popped. Those on lease come back when it expires.
         let new_offset = move_all(broker, group, &source, id, next_pop_offset(), |_| {
-            Ok((own_topic(broker, &target)?, topic.to_owned()))
+            Ok((on_demand_topic(broker, &target)?, topic.to_owned()))
         });
 
+        // Later pops must skip the moved messages.
         if let Some(next) = new_offset
             && let Some(topic_leases) = broker.pop_leases.find(group, topic)
             && let Some(mut lease_queues) = topic_leases.lock()
@@ -306,6 +316,9 @@ fn migrate_to_pop(broker: &Arc<BrokerState>, topic_leases: &GroupTopicPopLeases)
 
     for queue_id in 0..source.config.read_queue_nums {
         move_all(broker, group, &source, queue_id, None, |record| {
+            // The pull retry topic has the retries of all topics of the group, and each names its
+            // original topic in a property. If that topic cannot have a pop retry topic, the
+            // message becomes a dead letter.
             let topic = record
                 .property(property::RETRY_TOPIC)
                 .and_then(|topic| std::str::from_utf8(topic).ok())
@@ -336,12 +349,14 @@ fn may_have_pop_retry_topic(broker: &BrokerState, group: &str, topic: &str) -> b
 
 /// The group's dead-letter topic. It is created if it is missing, which blocks.
 fn dead_letter_topic(broker: &BrokerState, group: &str) -> Result<Arc<Topic>, PutError> {
-    own_topic(broker, &format!("{DLQ_GROUP_TOPIC_PREFIX}{group}"))
+    on_demand_topic(broker, &format!("{DLQ_GROUP_TOPIC_PREFIX}{group}"))
 }
 
 /// Moves all messages of a queue, starting at `next` or else at the group's offset, and commits the
 /// new offset. `target` returns a message's destination topic and the name of its original topic.
-/// Returns the new offset if anything was moved.
+///
+/// Stops at the first error; a later call moves the rest. Returns the new offset if anything was
+/// moved.
 fn move_all(
     broker: &Arc<BrokerState>,
     group: &str,
@@ -400,6 +415,8 @@ fn copy(
 
         let (topic, original) = target(&record)?;
         let mut properties = with_original_topic(&record, original.as_bytes());
+
+        // A dead letter must not enter the light queues of its message again.
         if topic.name().starts_with(DLQ_GROUP_TOPIC_PREFIX) {
             remove_properties(&mut properties, LIGHT_QUEUE_PROPERTIES);
         }

@@ -14,7 +14,7 @@ use broker_core::pop::record::PopLeaseRecordEncoder;
 use broker_core::pop::{
     GroupTopicPopLeases, GroupTopicPopLeasesInner, PopLeaseTableLoader, PopQueueId,
 };
-use broker_core::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal};
+use broker_core::service::{NextStep, Service, ServiceWakeupSignal};
 use bytes::Bytes;
 use protocol::body::SubscriptionGroupConfig;
 use protocol::lite;
@@ -24,7 +24,7 @@ use store::PutError;
 use super::checkpoints;
 use super::leases::{self, InvisibleTimeChange, record_at};
 use super::retries::{self, PopRedeliveryTarget, redelivery_target};
-use crate::append::inner::{append_inner, of_broker, own_topic};
+use crate::append::inner::{append_inner, of_broker, on_demand_topic};
 
 /// The consumer group whose offset marks where a new master must begin to read the lease topic.
 const GROUP: &str = "CID_RMQ_SYS_LEASES";
@@ -45,11 +45,13 @@ const MAX_BYTES: usize = 1 << 20;
 /// Number of records that are read together.
 const RECORDS_PER_READ: usize = 1_024;
 /// A summary of all leases is stored once the lease topic has more uncommitted records than this,
-/// and more than four for each batch on lease. It keeps the part that a new master must read short.
+/// and more than four for each batch on lease. A new master starts reading at the latest summary,
+/// so this limits how much it must read.
 const SUMMARY_AFTER: i64 = 20_000;
 /// The size at which a summary record is full.
 const SUMMARY_BYTES: usize = 256 * 1024;
-/// With more batches on lease than this, nothing more is delivered. They need about 200 MB.
+/// With more batches on lease than this, nothing more is delivered. This many batches need about
+/// 200 MB.
 const MAX_BATCHES: usize = 2_000_000;
 /// A group's entry for a topic is removed if it has no leases and has not popped for this long.
 const FORGET_AFTER: Duration = Duration::from_mins(10);
@@ -57,8 +59,8 @@ const FORGET_AFTER: Duration = Duration::from_mins(10);
 const COPY_RETRY_DELAY_MS: i64 = 600_000;
 /// A message that cannot be read stays on lease for this time.
 const READ_RETRY_DELAY_MS: i64 = 10_000;
-/// The holders of leases have this time to find a new master, in ms. Clients update their route
-/// every 30 s.
+/// How long the consumers whose leases are renewed automatically have to find a new master, in ms.
+/// Clients update their route every 30 s.
 const HOLDER_GRACE_MS: i64 = 60_000;
 
 /// The service that restores leases and redelivers expired messages; see the module documentation.
@@ -81,7 +83,9 @@ impl Service for RunningPopReviveService {
         self.service.state.pop_leases.signal()
     }
 
-    fn step(&mut self) -> ServiceNextStepSchedule {
+    /// Loads the leases if necessary, does the periodic work when it is due, and redelivers expired
+    /// messages. Then sleeps until the next lease expires.
+    fn step(&mut self) -> NextStep {
         let state = &self.service.state;
         let BrokerState {
             node,
@@ -93,43 +97,43 @@ impl Service for RunningPopReviveService {
         let clock = &node.clock;
 
         if !leases.is_loaded() {
-            // First wait until everything from the previous master is dispatched to its queues and
-            // flushed. Otherwise a power failure could lose the copies of messages whose offsets
-            // are about to be committed.
+            // Before loading, wait until everything from the previous master is dispatched to its
+            // queues and flushed. Loading commits offsets past messages that were copied to a retry
+            // topic, and a power failure must not lose these copies while the offsets survive.
             let end = store.appended_offset();
             let is_flushed =
                 state.wait_written(end, acks.epoch()) && store.wait_flushed(end, FLUSH_TIMEOUT);
             if !is_flushed || !self.service.load_leases(&mut self.progress) {
-                return ServiceNextStepSchedule::Retry(RETRY_AFTER);
+                return NextStep::Retry(RETRY_AFTER);
             }
         }
 
         if clock.monotonic().saturating_sub(self.last_cleanup_at) >= HOUSEKEEPING_INTERVAL {
             self.last_cleanup_at = clock.monotonic();
             self.service.housekeep(&mut self.progress);
-            checkpoints::finish(state, leases.signal());
+            checkpoints::redeliver_expired(state, leases.signal());
             retries::migrate_retries(state, self.became_master_at);
         }
 
+        // `revive` redelivers what has expired. The next expiry is `i64::MAX` if no lease is
+        // pending.
         let now = clock.now_ms();
         match leases.next_expiry(|| self.service.revive(now)) {
-            i64::MAX => ServiceNextStepSchedule::After(HOUSEKEEPING_INTERVAL),
+            i64::MAX => NextStep::After(HOUSEKEEPING_INTERVAL),
             next_expiry_ms => {
                 let remaining_ms = u64::try_from(next_expiry_ms - now).unwrap_or(0);
-                ServiceNextStepSchedule::After(
-                    Duration::from_millis(remaining_ms).min(CLOCK_CHECK_INTERVAL),
-                )
+                NextStep::After(Duration::from_millis(remaining_ms).min(CLOCK_CHECK_INTERVAL))
             }
         }
     }
 
-    /// Another broker is now responsible for the leases.
+    /// Discards the leases in memory, because another broker is now responsible for them.
     fn finish(&mut self) {
         self.service.state.pop_leases.invalidate();
     }
 }
 
-/// The progress of the offset from which a new master must read the lease topic.
+/// Tracks the offset from which a new master must read the lease topic.
 #[derive(Default)]
 struct ReviveOffsetCommitState {
     committed_offset: i64,
@@ -176,6 +180,7 @@ impl PopReviveService {
         let offsets = &metadata.offsets;
         let generation = lease_table.invalidate();
 
+        // The records before the committed offset are obsolete, so replay only the rest.
         let min = store.min_offset(LEASE_TOPIC, 0);
         let max = store.max_offset(LEASE_TOPIC, 0);
         let committed = offsets.query(GROUP, LEASE_TOPIC, 0);
@@ -188,7 +193,7 @@ impl PopReviveService {
         // Reconcile the leases with the committed offsets and with the ends of the queues.
         for (group, topic, id, leases) in loader.queues() {
             let stored_topic = id.topic_kind.topic(group, topic);
-            // This also corrects an offset that lies beyond the end of the queue.
+            // Loading the queue's range also corrects a committed offset that lies beyond its end.
             let Ok((_, queue_end)) = store.offset_range(&stored_topic, id.id) else {
                 return false;
             };
@@ -201,15 +206,23 @@ impl PopReviveService {
             committed_offset: begin,
             pending_commit: None,
         };
+
+        // Install the leases, unless the service is stopping or the table was invalidated
+        // meanwhile. Any lite topic may now have messages for its clients.
         let held_until = self.state.node.clock.now_ms() + HOLDER_GRACE_MS;
-        let is_read = !self.is_stopped() && lease_table.replace(loader, generation, held_until);
-        if is_read {
+        let is_installed =
+            !self.is_stopped() && lease_table.replace(loader, generation, held_until);
+        if is_installed {
             self.state
                 .lite_subscriptions
                 .mark_all_ready(|_| true, &self.state.suspended_polls);
         }
-        tracing::debug!(records = end - begin, is_read, "read the leases");
-        is_read
+        tracing::debug!(
+            records = end - begin,
+            is_read = is_installed,
+            "read the leases"
+        );
+        is_installed
     }
 
     /// Feeds a range of the lease topic to `loader`. Returns the offset at which it has stopped, or
@@ -217,16 +230,23 @@ impl PopReviveService {
     fn replay_records(&self, loader: &mut PopLeaseTableLoader, offsets: Range<i64>) -> Option<i64> {
         let store = &self.state.store;
 
-        // A record that is older than the first message of its queue is about messages that are
-        // gone: they have expired, or the topic was deleted and perhaps created again.
+        // A lease record applies only if it comes after the first stored message of its queue in
+        // the log. An earlier record is about messages that are gone: they have expired, or the
+        // topic was deleted and perhaps created again. `queue_starts` caches the lookup of each
+        // queue's first message.
         let mut queue_starts = HashMap::new();
-        let mut applies = |position: i64, group: &str, topic: &str, id: PopQueueId| {
-            queue_starts
-                .entry((id.topic_kind.topic(group, topic).into_owned(), id.id))
-                .or_insert_with_key(|(topic, id)| store.query_consume_queue(topic, *id, 0, 1))
-                .as_ref()
-                .is_ok_and(|units| units.first().is_some_and(|(start, ..)| *start < position))
-        };
+        let mut record_applies =
+            |record_position: i64, group: &str, topic: &str, id: PopQueueId| {
+                queue_starts
+                    .entry((id.topic_kind.topic(group, topic).into_owned(), id.id))
+                    .or_insert_with_key(|(topic, id)| store.query_consume_queue(topic, *id, 0, 1))
+                    .as_ref()
+                    .is_ok_and(|units| {
+                        units
+                            .first()
+                            .is_some_and(|(start, ..)| *start < record_position)
+                    })
+            };
 
         let mut next = offsets.start;
         while next < offsets.end && !self.is_stopped() {
@@ -240,7 +260,9 @@ impl PopReviveService {
 
             let locations: Vec<(u64, u32)> = units
                 .iter()
-                .map(|(position, size, _)| (position.unsigned_abs(), size.unsigned_abs()))
+                .map(|(record_position, size, _)| {
+                    (record_position.unsigned_abs(), size.unsigned_abs())
+                })
                 .collect();
             let mut bytes = Vec::new();
             let byte_ranges = store.read_records(&locations, &mut bytes).ok()?;
@@ -248,7 +270,7 @@ impl PopReviveService {
             for range in byte_ranges.into_iter().flatten() {
                 let is_readable = MessageRecordView::parse(&bytes[range]).is_ok_and(|record| {
                     let result = loader.record(record.body, |group, topic, id| {
-                        applies(record.physical_offset, group, topic, id)
+                        record_applies(record.physical_offset, group, topic, id)
                     });
                     result.is_ok()
                 });
@@ -260,12 +282,14 @@ impl PopReviveService {
             }
         }
 
+        // If the first message of a queue could not be looked up, records may have been skipped
+        // wrongly.
         let has_failed_read = queue_starts.values().any(Result::is_err);
         (!has_failed_read).then_some(next)
     }
 
-    /// Copies the messages whose lease has expired. Returns when it must run again, in ms since
-    /// 1970; `i64::MAX` if nothing is pending.
+    /// Copies the messages whose lease has expired to their retry or dead-letter topics. Returns
+    /// when this function must run again, in ms since 1970; `i64::MAX` if nothing is pending.
     fn revive(&self, now: i64) -> i64 {
         let mut next_run_ms = i64::MAX;
         for topic_leases in self.state.pop_leases.all() {
@@ -274,12 +298,15 @@ impl PopReviveService {
                 let Some(mut lease_queues) = topic_leases.lock() else {
                     break;
                 };
-                if self.commit_durable(&topic_leases, &mut lease_queues) {
+                let has_pending_copies = self.commit_durable(&topic_leases, &mut lease_queues);
+                if has_pending_copies {
                     next_run_ms = next_run_ms.min(now + FLUSH_POLL_INTERVAL_MS);
                 }
                 let scan = scan_for_expired(&mut lease_queues, now);
                 drop(lease_queues);
 
+                // The expired messages of an ordered queue are not copied. The next pop gets them
+                // again from their queue.
                 if scan.unblocks_ordered_queue {
                     let GroupTopicPopLeases { topic, group, .. } = &*topic_leases;
                     self.state.wake_consumers(topic, group);
@@ -327,17 +354,20 @@ impl PopReviveService {
 
         let mut has_pending_copies = false;
         for (id, leases) in &mut lease_queues.queues {
-            if leases.has_moved() {
+            if leases.has_unconfirmed_revives() {
                 leases.mark_durable(durable_end);
                 leases::commit(&self.state, group, topic, *id, leases);
-                has_pending_copies |= leases.has_moved();
+                has_pending_copies |= leases.has_unconfirmed_revives();
             }
         }
         has_pending_copies
     }
 
     /// Commits offsets, removes idle groups and lite clients, and advances the offset from which a
-    /// new master must read the leases.
+    /// new master must read the lease topic.
+    ///
+    /// That offset advances in two steps. One call proposes an offset, together with a log
+    /// position. A later call commits the offset once the log is durable up to that position.
     fn housekeep(&self, progress: &mut ReviveOffsetCommitState) {
         let BrokerState {
             store,
@@ -352,7 +382,7 @@ impl PopReviveService {
         let durable_end = store.flushed_offset().min(store.confirm_offset());
         let lease_topic_end = store.max_offset(LEASE_TOPIC, 0);
         let log_end = store.appended_offset();
-        let batches = self.commit_and_prune();
+        let leased_batches = self.commit_and_prune();
 
         let timeout_ms = node.config().lite_subscription_check_timeout_mills;
         let timeout = Duration::from_millis(timeout_ms.unsigned_abs());
@@ -360,33 +390,36 @@ impl PopReviveService {
             .lite_subscriptions
             .remove_clients(|_, idle| idle > timeout);
 
-        let is_full = batches > MAX_BATCHES;
+        // Stop delivering while too many batches are on lease, and warn when that begins.
+        let is_full = leased_batches > MAX_BATCHES;
         if is_full && !lease_table.is_full() {
             tracing::warn!(
-                batches,
+                batches = leased_batches,
                 "consumers have popped too many messages without acknowledging them; they get no more until they do"
             );
         }
         lease_table.set_full(is_full);
         lease_table.forget_unclaimed(node.clock.now_ms());
 
-        // Commit the offset that an earlier round has proposed, once the log is durable up to
-        // there.
+        // Commit the offset that an earlier call has proposed, if the log is now durable far
+        // enough.
         let pending = &mut progress.pending_commit;
         if let Some((offset, _)) = pending.take_if(|(_, required_end)| *required_end <= durable_end)
         {
             metadata.offsets.commit(GROUP, LEASE_TOPIC, 0, offset);
             progress.committed_offset = offset;
         }
+
+        // Propose no new offset while one is pending, or if there are no new records.
         let uncommitted_records = lease_topic_end - progress.committed_offset;
         if pending.is_some() || uncommitted_records <= 0 {
             return;
         }
 
-        // Propose the next offset: the end if no leases are left, or else the start of a new
-        // summary.
-        let batch_count = i64::try_from(batches).unwrap_or(i64::MAX);
-        if batches == 0 {
+        // If no leases are left, all records are obsolete, so propose the end of the lease topic.
+        // Otherwise, once there are many records, write a summary and propose its start.
+        let batch_count = i64::try_from(leased_batches).unwrap_or(i64::MAX);
+        if leased_batches == 0 {
             *pending = Some((lease_topic_end, log_end));
         } else if uncommitted_records > SUMMARY_AFTER.max(batch_count.saturating_mul(4)) {
             match self.summarize() {
@@ -412,12 +445,14 @@ impl PopReviveService {
             };
             let GroupTopicPopLeases { group, topic, .. } = &*topic_leases;
             for (id, leases) in &mut lease_queues.queues {
-                // This also commits past messages that were skipped because no filter matches them.
+                // The commit also covers messages that were skipped because no filter matches them.
                 leases::commit(&self.state, group, topic, *id, leases);
-                batches += leases.batches() + usize::from(leases.has_moved());
+                batches += leases.batch_count() + usize::from(leases.has_unconfirmed_revives());
             }
             drop(lease_queues);
 
+            // The idle entry of a lite topic is removed at once. Any other is kept until the group
+            // has stopped popping.
             lease_table.remove_if(&topic_leases, |lease_queues| {
                 let last_pop_at = lease_queues.last_pop_at.unwrap_or_default();
                 let is_lite = topic.starts_with(lite::QUEUE_PREFIX);
@@ -434,13 +469,15 @@ impl PopReviveService {
     fn summarize(&self) -> Result<Option<(i64, u64)>, PutError> {
         let mut summary: Option<(i64, u64)> = None;
         for topic_leases in self.state.pop_leases.all() {
-            // The lock is held until the last record of this group and topic, so that no change
-            // comes in between.
+            // Hold the lock until the last record of this group and topic is appended, so that no
+            // other lease change is logged in the middle of their summary.
             let Some(lease_queues) = topic_leases.lock() else {
                 return Ok(None);
             };
 
             let mut encoder = PopLeaseRecordEncoder::default();
+
+            // Stores the encoded changes as one record, and extends `summary` to include it.
             let mut append = |encoder: &mut PopLeaseRecordEncoder| {
                 if let Some(appended) = leases::store(&self.state, encoder)? {
                     let first = summary.map_or(appended.queue_offset, |(first, _)| first);
@@ -450,7 +487,7 @@ impl PopReviveService {
             };
 
             for (id, leases) in &lease_queues.queues {
-                for change in leases.summary() {
+                for change in leases.snapshot_changes() {
                     encoder.push(&topic_leases.group, &topic_leases.topic, *id, &change);
                     if encoder.body().len() >= SUMMARY_BYTES {
                         append(&mut encoder)?;
@@ -474,8 +511,11 @@ pub(super) struct ExpiredPopReviver<'a> {
 }
 
 impl ExpiredPopReviver<'_> {
-    /// Copies the messages of these batches, and blocks until the copies are written. Messages that
-    /// cannot be read are postponed, and reported as an error after the others are copied.
+    /// Copies the messages of these batches, and blocks until the copies are written. At most about
+    /// [`MAX_BYTES`] are copied; the other messages stay expired for the next call.
+    ///
+    /// The leases of messages that are no longer in the log end without a copy. Messages that
+    /// cannot be read now are postponed, and reported as an error after the others are copied.
     pub(super) fn run(&self, batches: &[ExpiredPopBatch]) -> Result<(), PutError> {
         let broker = self.broker;
         let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
@@ -489,7 +529,8 @@ impl ExpiredPopReviver<'_> {
             let stored_topic = queue.topic_kind.topic(group, topic);
             for offset in offsets {
                 let message = (*queue, *batch, *offset);
-                // Without the group, nobody will ever read the copy.
+                // If the group was deleted, nobody will ever read a copy, so treat the message as
+                // missing.
                 let lookup = match settings {
                     Some(_) => record_at(broker, &stored_topic, queue.id, *offset),
                     None => Ok(None),
@@ -573,8 +614,9 @@ impl ExpiredPopReviver<'_> {
         Ok(())
     }
 
-    /// Appends the copies together with the record that ends their leases. The copies come first:
-    /// if the log is truncated in between, the messages are still on lease.
+    /// Appends copies of expired messages to their retry or dead-letter topics, together with the
+    /// record that ends their leases, and waits until all are written. The copies precede that
+    /// record, so if the log is truncated in between, the messages are still on lease.
     fn copy(
         &self,
         settings: &SubscriptionGroupConfig,
@@ -588,7 +630,7 @@ impl ExpiredPopReviver<'_> {
 
         // Creating a topic blocks, so resolve all targets before the leases are locked.
         let records = self.parse_records(expired);
-        let lease_topic = own_topic(broker, LEASE_TOPIC)?;
+        let lease_topic = on_demand_topic(broker, LEASE_TOPIC)?;
         let targets = self.redelivery_targets(settings, expired, &records)?;
 
         let epoch = broker.pending_send_acks.epoch();
@@ -596,7 +638,8 @@ impl ExpiredPopReviver<'_> {
             return Ok(());
         };
 
-        // Messages that were acknowledged meanwhile have no change, and are not copied.
+        // Compute the change that ends each lease, without applying it yet. A message that was
+        // acknowledged meanwhile has no change, and is not copied.
         let changes: Vec<Option<PopLeaseChange>> = expired
             .iter()
             .map(|((queue, batch, offset), _)| {
@@ -604,6 +647,7 @@ impl ExpiredPopReviver<'_> {
             })
             .collect();
 
+        // `expired`, `records`, `targets` and `changes` have the same index for the same message.
         let mut encoder = PopLeaseRecordEncoder::default();
         let mut messages = Vec::with_capacity(expired.len() + 1);
         for (index, change) in changes.iter().enumerate() {
@@ -624,6 +668,8 @@ impl ExpiredPopReviver<'_> {
                 | PutError::TopicTooLong(_)
                 | PutError::PropertiesTooLong(_)),
             ) => {
+                // One of the messages can never be stored. Copy them one by one, so that the others
+                // succeed.
                 drop(lease_queues);
                 return self.copy_singly(settings, expired, &error);
             }
@@ -634,7 +680,7 @@ impl ExpiredPopReviver<'_> {
         for (((queue, _, offset), _), change) in expired.iter().zip(&changes) {
             if let (Some(change), Some(leases)) = (change, lease_queues.queues.get_mut(queue)) {
                 leases.apply(change);
-                leases.moved(*offset, appended.end_phy_offset);
+                leases.record_revive(*offset, appended.end_phy_offset);
             }
         }
         drop(lease_queues);
@@ -642,8 +688,8 @@ impl ExpiredPopReviver<'_> {
         if !broker.wait_written(appended.end_phy_offset, epoch) {
             return Err(PutError::Busy("the log was not written in time"));
         }
-        // Request the flush only now: it covers only what is written, and another thread may be the
-        // writer.
+        // Request the flush only after the write, which another thread may have done: a flush
+        // covers only what is already written.
         broker.store.request_flush();
 
         let stats = &broker.node.stats;
@@ -664,7 +710,8 @@ impl ExpiredPopReviver<'_> {
             .filter_map(|((queue, batch, _), bytes)| {
                 let record = MessageRecordView::parse(bytes).ok()?;
                 let retries = record.reconsume_times.max(self.orderly_reconsume_times);
-                // Copying adds one to the count, which a suspended message must not get.
+                // Copying adds one to the count. A suspended message must keep its count, so
+                // subtract one in advance.
                 let discount = i32::from(self.is_suspended(*queue, *batch));
                 Some(MessageRecordView {
                     reconsume_times: retries.saturating_sub(discount),
@@ -694,8 +741,9 @@ impl ExpiredPopReviver<'_> {
             .collect()
     }
 
-    /// Copies the messages one by one, because `error` shows that one of them can never be copied,
-    /// for example after `maxMessageSize` was lowered. That message is postponed.
+    /// Handles an `error` which shows that one of these messages can never be copied, for example
+    /// after `maxMessageSize` was lowered. Several messages are copied again one by one. A single
+    /// message is the cause of the error, and is postponed.
     fn copy_singly(
         &self,
         settings: &SubscriptionGroupConfig,
@@ -737,7 +785,7 @@ fn scan_for_expired(lease_queues: &mut GroupTopicPopLeasesInner, now: i64) -> Ex
 
     let mut remaining = MAX_BATCH_MESSAGES;
     for (id, leases) in &mut lease_queues.queues {
-        let expired = leases.expired(now, remaining);
+        let expired = leases.collect_expired(now, remaining);
         scan.unblocks_ordered_queue |= expired.unblocks_ordered_queue;
         for (batch, offsets) in expired.batches {
             remaining = remaining.saturating_sub(offsets.len());

@@ -24,8 +24,8 @@ use crate::request_error::RequestError;
 const DLQ_QUEUES: i32 = 1;
 /// Delay level of a message's first retry. Each further retry uses the next level.
 const FIRST_RETRY_LEVEL: i32 = 3;
-/// The timeout for finding another broker group and storing a retry there. Go's client waits for 3
-/// s.
+/// The timeout for finding another broker group and storing a retry there. It must be shorter than
+/// the 3 s for which Go's client waits for the response to a send-back.
 const OTHER_GROUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The producer group of a retry that is sent to another broker group (upstream
 /// `MixAll.CLIENT_INNER_PRODUCER_GROUP`).
@@ -47,13 +47,16 @@ impl AccessControlledRequest for SendBackRequest {
         request_code::CONSUMER_SEND_MSG_BACK
     }
 
-    /// The topic is checked when the message has been read.
+    /// Lists only the group. The permission on the topic is checked later, because the topic is
+    /// known only once the message has been read.
     fn resources(&self) -> AclResources<'_> {
         smallvec![group_resource(&self.group)]
     }
 }
 
-/// Stores the message at the request's offset again, as a retry or as a dead letter.
+/// Stores the message at the request's offset again, as a retry or as a dead letter. A read-only
+/// broker group first tries to hand the copy off to another broker group. If the consumer group has
+/// no retry queues, nothing is stored and the request succeeds.
 ///
 /// Blocks, because it reads the record and waits until the copy is durable.
 pub(crate) fn send_back(
@@ -82,21 +85,22 @@ pub(crate) fn send_back(
     }
 
     let retry_topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{group_name}");
-    let mut target = create_group_topic(
+    let mut target_topic = create_group_topic(
         broker,
         &retry_topic,
         group.retry_queue_nums,
         request.unit_mode,
     )?;
-    if !perm::is_writable(target.config.perm) {
+    if !perm::is_writable(target_topic.config.perm) {
         return Err(RequestError::system_error(format!(
             "the topic[{retry_topic}] sending message is forbidden"
         )));
     }
 
+    // Read the original message. The sender needs `Sub` on its topic.
     let principal = request.principal();
-    let needs = (request.code(), AclActionSet::SUB);
-    let bytes = principal.read_message(broker, needs, Some(group_name), offset)?;
+    let required_access = (request.code(), AclActionSet::SUB);
+    let bytes = principal.read_message(broker, required_access, Some(group_name), offset)?;
     let record = bytes
         .as_ref()
         .and_then(|bytes| MessageRecordView::parse(bytes).ok());
@@ -107,6 +111,8 @@ pub(crate) fn send_back(
         )));
     };
 
+    // A dead letter is stored without a delay. A retry gets the requested delay level, or, if that
+    // is 0, one level more for each earlier retry.
     let max_reconsume_times = request.max_reconsume_times.unwrap_or(group.retry_max_times);
     let requested_level = request.delay_level;
     let is_dead_letter = record.reconsume_times >= max_reconsume_times || requested_level < 0;
@@ -117,11 +123,15 @@ pub(crate) fn send_back(
     };
     let properties = retry_properties(&record, delay_level);
 
-    // A read-only broker group may be about to be removed, and the removal waits for its retries
-    // and dead letters. So it stores the message only if no other broker group does.
+    // A read-only broker group may be about to be removed, and the removal waits until its retries
+    // and dead letters are consumed. So it stores the message only if no other broker group accepts
+    // it.
     if !perm::is_writable(config.broker_permission) {
         let retry =
             retry_for_other_group(&retry_topic, group.retry_queue_nums, record, &properties);
+
+        // The copy is always sent to the retry topic. With a limit of 0, the other master turns it
+        // into a dead letter.
         let retry_limit = if is_dead_letter {
             0
         } else {
@@ -132,13 +142,15 @@ pub(crate) fn send_back(
         }
     }
 
+    // Store the copy on this broker.
     if is_dead_letter {
         let dead_letter_topic = format!("{DLQ_GROUP_TOPIC_PREFIX}{group_name}");
-        target = create_group_topic(broker, &dead_letter_topic, DLQ_QUEUES, request.unit_mode)?;
+        target_topic =
+            create_group_topic(broker, &dead_letter_topic, DLQ_QUEUES, request.unit_mode)?;
     }
-    if !target.is_registered() {
-        // The topic may be new. Its record must come before its messages, or the broker would not
-        // know it after a crash.
+    if !target_topic.is_registered() {
+        // The topic may be new. Log its metadata before its first message, or the broker would not
+        // know the topic after a crash.
         broker
             .state_log
             .flush_metadata()
@@ -150,12 +162,12 @@ pub(crate) fn send_back(
     } else {
         group
             .retry_queue_nums
-            .min(target.config.write_queue_nums.max(1))
+            .min(target_topic.config.write_queue_nums.max(1))
     };
     let queue_id = fastrand::i32(0..queue_count.max(1));
 
     let message = BrokerProducedMessage {
-        topic: &target,
+        topic: &target_topic,
         queue_id,
         flag: record.flag,
         sys_flag: record.sys_flag,
@@ -170,15 +182,16 @@ pub(crate) fn send_back(
 
     let appended_bytes = store_durably(broker, &message)?;
 
+    // A delayed retry is stored in the schedule topic until it is due, so it is counted there.
     let stats = &broker.node.stats;
     let stored_topic = if delay_level > 0 {
         SCHEDULE_TOPIC
     } else {
-        target.name()
+        target_topic.name()
     };
     stats.put(&stats.topic(stored_topic), 1, appended_bytes);
     let original_topic = find_property(&properties, property::RETRY_TOPIC).unwrap_or_default();
-    stats.sent_back(&String::from_utf8_lossy(original_topic), group_name);
+    stats.record_send_back(&String::from_utf8_lossy(original_topic), group_name);
     Ok(())
 }
 
@@ -208,7 +221,8 @@ fn store_durably(
         RequestError::system_error(error.to_string())
     })?;
 
-    // Next, the consumer commits an offset past the original message, possibly on a slave.
+    // After the response, the consumer commits an offset past the original message, possibly on a
+    // slave. If the copy were lost then, the message would never be redelivered.
     broker.wait_durable(appended.end_phy_offset, epoch)?;
     Ok(appended.end_phy_offset - appended.phy_offset)
 }
@@ -247,9 +261,10 @@ fn hand_off(broker: &BrokerState, retry: &EscapeMessage<'_>, max_reconsume_times
 }
 
 /// Sends a message to the retry topic of another broker group, as Java's consumer does after a
-/// failed send-back (`DefaultMQPushConsumerImpl.sendMessageBackAsNormalMessage`). Its master makes
-/// it a dead letter if it was retried more than `max_reconsume_times`. Returns `None` unless it is
-/// stored.
+/// failed send-back (`DefaultMQPushConsumerImpl.sendMessageBackAsNormalMessage`).
+///
+/// That group's master makes the message a dead letter if it was retried more than
+/// `max_reconsume_times`. Returns `Some` if the message was stored, and `None` after any failure.
 async fn send_to_other_group(
     broker: &BrokerState,
     retry: &EscapeMessage<'_>,

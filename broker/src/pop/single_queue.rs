@@ -36,7 +36,7 @@ struct BatchDraft {
 pub(super) struct SingleQueuePopContext<'a, 'b> {
     pub(super) result_builder: &'a mut PopResultBuilder<'b>,
     pub(super) topic_leases: &'a GroupTopicPopLeases,
-    /// The topic under which the store has the queue.
+    /// The name of the queue's topic in the store, which may be a retry topic or a light queue.
     pub(super) stored_topic: &'a str,
     pub(super) queue: PopQueueId,
     pub(super) lease_record_topic: &'a Topic,
@@ -45,8 +45,10 @@ pub(super) struct SingleQueuePopContext<'a, 'b> {
 
 impl SingleQueuePopContext<'_, '_> {
     /// Adds a batch to the result builder and returns the log position after its lease record, or
-    /// `None` if the queue has no message available. If no batch was added, the caller must discard
-    /// the added records.
+    /// `None` if the queue has no message available.
+    ///
+    /// Message records are appended to the result builder before they are leased. So after `None`
+    /// or an error, the caller must discard the records that this call has appended.
     ///
     /// `lease_queues` is the lock under which the caller has applied resets and commits.
     pub(super) fn run(
@@ -55,21 +57,28 @@ impl SingleQueuePopContext<'_, '_> {
     ) -> Result<Option<u64>, PopAttemptOutcome> {
         let records_start = self.result_builder.records.len();
 
+        // Decide what to read, which releases the lock, and then read without the lock.
         let (first_offset, decision) = self.decide(lease_queues)?;
         let mut draft = BatchDraft {
             next_offset: first_offset,
             ..BatchDraft::default()
         };
         match &decision {
-            OrderedPopDecision::Taken => return Ok(None),
+            OrderedPopDecision::Blocked => return Ok(None),
             OrderedPopDecision::Next(_) => self.read_next(&mut draft)?,
-            OrderedPopDecision::Again(messages) => self.read_again(messages, &mut draft)?,
+            OrderedPopDecision::Redeliver(messages) => {
+                self.read_redeliveries(messages, &mut draft)?;
+            }
         }
 
         // The records that were read must fit into the memory budget before they are leased.
         self.reserve(0)?;
 
-        let mut lease_queues = self.topic_leases.lock().ok_or(PopAttemptOutcome::More)?;
+        // Take the lock again, and lease the messages only if the decision still holds.
+        let mut lease_queues = self
+            .topic_leases
+            .lock()
+            .ok_or(PopAttemptOutcome::TryAgain)?;
         match lease_queues.queues.get_mut(&self.queue) {
             Some(leases)
                 if leases.next_pop_offset() == first_offset
@@ -78,8 +87,8 @@ impl SingleQueuePopContext<'_, '_> {
                 self.lease(leases, draft, records_start)
             }
             // While the lock was released, the offset was reset, or a message was acknowledged or
-            // delivered.
-            _ => Err(PopAttemptOutcome::More),
+            // delivered. The records that were read may be the wrong ones, so start again.
+            _ => Err(PopAttemptOutcome::TryAgain),
         }
     }
 
@@ -88,13 +97,13 @@ impl SingleQueuePopContext<'_, '_> {
     }
 
     /// The outcome of the attempt if the store cannot read the queue.
-    fn unreadable(&self) -> PopAttemptOutcome {
-        // A lite topic stays in its ready list, and only a refusal lets other lite topics overtake
-        // it.
+    fn unreadable_outcome(&self) -> PopAttemptOutcome {
+        // A lite topic stays in its ready list and would be tried first again. Only a refusal lets
+        // the other lite topics overtake it.
         if self.is_lite() {
             PopAttemptOutcome::Refused(busy())
         } else {
-            PopAttemptOutcome::Nothing
+            PopAttemptOutcome::NoMessages
         }
     }
 
@@ -102,13 +111,17 @@ impl SingleQueuePopContext<'_, '_> {
     fn reserve(&mut self, additional: usize) -> Result<(), PopAttemptOutcome> {
         let bytes = self.result_builder.records.len() + additional;
         if !self.result_builder.reserve(bytes) {
-            return Err(PopAttemptOutcome::Memory(bytes));
+            return Err(PopAttemptOutcome::NeedsMemory(bytes));
         }
         Ok(())
     }
 
-    /// Returns the first offset that was never delivered, and what to read. Messages of an ordered
-    /// queue that have exhausted their retries are moved to the dead-letter topic first.
+    /// Returns the first offset that was never delivered, and the decision which messages to read.
+    /// Releases the lock.
+    ///
+    /// If messages of an ordered queue have exhausted their retries, this moves them to the
+    /// dead-letter topic instead, and returns an error that makes the pop try again. A redelivery
+    /// blocks, so it also returns an error if blocking reads are not allowed.
     fn decide(
         &self,
         mut lease_queues: MutexGuard<'_, GroupTopicPopLeasesInner>,
@@ -118,29 +131,34 @@ impl SingleQueuePopContext<'_, '_> {
         let leases = lease_queues
             .queues
             .get_mut(&self.queue)
-            .ok_or(PopAttemptOutcome::More)?;
+            .ok_or(PopAttemptOutcome::TryAgain)?;
 
         let decision = self.result_builder.decide(leases);
         match decision {
             OrderedPopDecision::Next(_) => {}
-            OrderedPopDecision::Taken => {
-                // If the clock was set back, the lease's expiry must be scheduled again.
-                if let Some(expires_at) = leases.watch_expiry(now) {
+            OrderedPopDecision::Blocked => {
+                // Another consumer holds the queue, so this pop has to wait until that lease
+                // expires. If the clock was set back, that expiry may have been reported already,
+                // so schedule it again.
+                if let Some(expires_at) = leases.rearm_expiry_reports(now) {
                     broker.pop_leases.schedule_expiry(expires_at);
                 }
             }
-            OrderedPopDecision::Again(_) if !self.allows_blocking_reads => {
-                return Err(PopAttemptOutcome::Disk(self.queue));
+            OrderedPopDecision::Redeliver(_) if !self.allows_blocking_reads => {
+                return Err(PopAttemptOutcome::NeedsDisk(self.queue));
             }
-            OrderedPopDecision::Again(_) => {
+            OrderedPopDecision::Redeliver(_) => {
                 let group = broker.metadata.groups.find(&self.topic_leases.group);
                 let max_retries = group.map_or(i32::MAX, |group| group.retry_max_times);
                 let exhausted: Vec<_> = leases
-                    .exhausted(now, max_retries)
+                    .exhausted_messages(now, max_retries)
                     .map(|(batch, offsets)| (self.queue, batch, offsets))
                     .collect();
 
                 if !exhausted.is_empty() {
+                    // The reviver moves the exhausted messages to the dead-letter topic, and takes
+                    // the lock itself. That changes the leases, so the decision is stale
+                    // afterwards.
                     drop(lease_queues);
                     let reviver = ExpiredPopReviver {
                         broker,
@@ -151,7 +169,7 @@ impl SingleQueuePopContext<'_, '_> {
                     broker.pop_leases.signal().wake();
                     move_result
                         .map_err(|error| PopAttemptOutcome::Refused(leases::refusal(&error)))?;
-                    return Err(PopAttemptOutcome::More);
+                    return Err(PopAttemptOutcome::TryAgain);
                 }
             }
         }
@@ -159,12 +177,14 @@ impl SingleQueuePopContext<'_, '_> {
         Ok((leases.next_pop_offset(), decision))
     }
 
-    /// Adds as many undelivered messages as fit into the batch. Adds none if it fails.
+    /// Adds as many undelivered messages as fit into the batch, starting at `draft.next_offset`,
+    /// and advances that offset past the messages that were examined. Adds none if it fails.
     fn read_next(&mut self, draft: &mut BatchDraft) -> Result<(), PopAttemptOutcome> {
         let broker = self.result_builder.broker;
         let topic = self.stored_topic;
         let queue = self.queue;
 
+        // Skip messages that were already deleted from the log.
         draft.next_offset = draft
             .next_offset
             .max(broker.store.min_offset(topic, queue.id));
@@ -172,13 +192,20 @@ impl SingleQueuePopContext<'_, '_> {
             return Ok(());
         }
 
+        // Reserve the memory before reading from disk. Other reads are accounted for afterwards, in
+        // `run`.
         if self.allows_blocking_reads {
-            let request = self.result_builder.request(topic, queue, draft.next_offset);
+            let request = self
+                .result_builder
+                .store_request(topic, queue, draft.next_offset);
             let needed_bytes = pull::bytes_to_reserve(broker, &request);
             self.reserve(needed_bytes.unwrap_or(0))?;
         }
 
-        let mut request = self.result_builder.request(topic, queue, draft.next_offset);
+        // The draft may already hold redeliveries, which leave less room for new messages.
+        let mut request = self
+            .result_builder
+            .store_request(topic, queue, draft.next_offset);
         request.max_count -= draft.offsets.len() as u32;
         let mut fetched_records = BytesMut::new();
         let result = if self.allows_blocking_reads {
@@ -191,11 +218,11 @@ impl SingleQueuePopContext<'_, '_> {
                 .get_message(None, &request, &mut fetched_records)
             {
                 NonBlockingGetOutcome::Done(result) => result,
-                NonBlockingGetOutcome::Cold => return Err(PopAttemptOutcome::Disk(queue)),
+                NonBlockingGetOutcome::Cold => return Err(PopAttemptOutcome::NeedsDisk(queue)),
             }
         };
         if result.status == GetMessageStatus::ServiceNotAvailable {
-            return Err(self.unreadable());
+            return Err(self.unreadable_outcome());
         }
 
         for record in records(&fetched_records).map_while(Result::ok) {
@@ -206,11 +233,11 @@ impl SingleQueuePopContext<'_, '_> {
         Ok(())
     }
 
-    /// Adds messages for redelivery. Blocks.
+    /// Adds `messages` for redelivery, each given as its offset and its reconsume count. Blocks.
     ///
-    /// Lite topics share a response. Any other queue has the response to itself, and fills the rest
-    /// of it with undelivered messages.
-    fn read_again(
+    /// Several lite topics share one response, so a lite topic adds only its redeliveries. Any
+    /// other queue has the response to itself, and fills the rest of it with undelivered messages.
+    fn read_redeliveries(
         &mut self,
         messages: &[(i64, u16)],
         draft: &mut BatchDraft,
@@ -226,7 +253,7 @@ impl SingleQueuePopContext<'_, '_> {
             }
 
             let record = leases::record_at(broker, topic, self.queue.id, offset);
-            if let Some(record) = record.map_err(|_| self.unreadable())? {
+            if let Some(record) = record.map_err(|_| self.unreadable_outcome())? {
                 self.result_builder.records.extend_from_slice(&record);
                 draft.offsets.push(offset);
                 draft.reconsume_times.push(reconsume_times);
@@ -235,17 +262,22 @@ impl SingleQueuePopContext<'_, '_> {
             }
         }
 
-        // Later messages must not overtake an unacknowledged message that does not fit into this
-        // batch.
+        // Fill up only if all redeliveries have fit. Otherwise new messages would overtake an
+        // unacknowledged one.
         let may_fill = !self.is_lite() && messages.len() < room && !self.result_builder.is_full();
         if may_fill && self.read_next(draft).is_ok() {
+            // The new messages have a reconsume count of 0.
             draft.reconsume_times.resize(draft.offsets.len(), 0);
         }
         Ok(())
     }
 
     /// Stores the lease on the records that the result builder holds from byte `records_start` on,
-    /// and adds them to the result as a batch. Returns the same as [`Self::run`].
+    /// and adds them to the result as a batch.
+    ///
+    /// Returns the log position after the lease record, or `None` if the queue has no message
+    /// available. Returns [`PopAttemptOutcome::TryAgain`] if nothing was leased but another attempt
+    /// may succeed.
     fn lease(
         self,
         leases: &mut QueuePopLeases,
@@ -259,10 +291,12 @@ impl SingleQueuePopContext<'_, '_> {
         let request = result_builder.request;
         let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
 
+        // Messages that are no longer in the log cannot be redelivered, so end their leases.
         for offset in &draft.offsets_missing_from_log {
-            leases.lose(*offset);
+            leases.remove_lease(*offset);
         }
 
+        // Prepare the lease. This does not change `leases` yet.
         let order = request
             .order_attempt_id
             .clone()
@@ -270,7 +304,7 @@ impl SingleQueuePopContext<'_, '_> {
                 attempt_id,
                 reconsume_times: draft.reconsume_times.as_slice().into(),
             });
-        let invisible_until = result_builder.until();
+        let invisible_until = result_builder.invisible_until_ms();
         let times = (result_builder.pop_time, invisible_until);
         let Some(change @ PopLeaseChange::Leased { id, .. }) =
             leases.lease(&draft.offsets, draft.next_offset, times, order)
@@ -284,13 +318,14 @@ impl SingleQueuePopContext<'_, '_> {
             }
             leases.advance(draft.next_offset);
             leases::commit(broker, group, topic, queue, leases);
-            return Err(PopAttemptOutcome::More);
+            return Err(PopAttemptOutcome::TryAgain);
         };
 
-        // Consumers build their receipt handles from the response's pop time, so all batches of a
-        // response must have the same one.
+        // A batch gets a later pop time if its id is already taken. But consumers build their
+        // receipt handles from the response's pop time, so only the first batch of a response may
+        // change that time. Leave any other such batch to a later pop.
         if id.pop_time != result_builder.pop_time && !result_builder.batches.is_empty() {
-            return Err(PopAttemptOutcome::More);
+            return Err(PopAttemptOutcome::TryAgain);
         }
 
         // Append the lease to the log before it takes effect in memory.
@@ -301,6 +336,8 @@ impl SingleQueuePopContext<'_, '_> {
         leases.apply(&change);
         broker.pop_leases.schedule_expiry(invisible_until);
 
+        // Report the progress: the pull offset for statistics, and the remaining backlog for the
+        // consumer.
         if !is_lite {
             let offsets = &broker.metadata.offsets;
             let stored_topic = self.stored_topic;

@@ -28,7 +28,7 @@ use crate::authorization::{
     PRINCIPAL_USER, Principal, audit, is_shared_topic, names_of, resource,
 };
 
-/// Stands for a topic or group that a request should name but does not.
+/// The wildcard that stands for a topic or group that a request should name but does not.
 const UNNAMED: &str = "*";
 /// The ext fields that name a consumer group.
 const GROUP_FIELDS: [&str; 5] = [
@@ -69,6 +69,7 @@ pub(super) struct RequiredPermission {
     skips_plain_acl: bool,
     /// Whether brokers routinely send the request to each other, so that only refusals are audited.
     is_inter_broker: bool,
+    /// Whether the handler authorizes the request, so that [`check`] does not.
     is_checked_by_handler: bool,
 }
 
@@ -160,7 +161,7 @@ impl RequiredPermission {
     }
 
     /// The request need not name a topic or group.
-    pub(super) const fn if_named(self) -> Self {
+    pub(super) const fn names_optional(self) -> Self {
         Self {
             resources_optional: true,
             ..self
@@ -194,9 +195,9 @@ impl RequiredPermission {
         }
     }
 
-    /// Requires the permissions only of ACL 2.0 users. With the accounts of `plain_acl.yml`, a
+    /// Requires the permissions only from ACL 2.0 users. For the accounts of `plain_acl.yml`, a
     /// valid signature is enough.
-    pub(super) const fn for_users(self) -> Self {
+    pub(super) const fn skip_for_plain_acl(self) -> Self {
         Self {
             skips_plain_acl: true,
             ..self
@@ -225,8 +226,10 @@ impl RequiredPermission {
         is_admin_only || (!actions.intersects(messages) && actions.intersects(changes))
     }
 
-    /// Returns the permissions that `request` needs. `group_exists` returns whether a consumer
-    /// group exists.
+    /// Returns the permissions that `request` needs: actions on its topics and groups and on the
+    /// cluster, and whether the sender must be an administrator or a super user.
+    ///
+    /// `group_exists` returns whether a consumer group exists.
     fn required_permissions<'a>(
         &self,
         authorizer: &'a Authorizer,
@@ -247,7 +250,9 @@ impl RequiredPermission {
                 resource.actions = AclActionSet::UPDATE;
             }
 
-            // In `plain_acl.yml`, both `PUB` and `SUB` include `Get` already.
+            // Accept `Sub` as an alternative, except on a topic that holds the messages of other
+            // topics. Accounts of `plain_acl.yml` need no alternative, because their `SUB` already
+            // includes `Get`.
             if self.allows_consumers && !authorizer.is_plain() && !is_shared_topic(&resource.name) {
                 resource.actions = resource.actions.or(AclActionSet::SUB);
             }
@@ -270,6 +275,9 @@ impl RequiredPermission {
     }
 
     /// Returns the topics and groups that `request` names, with the actions that it needs on them.
+    ///
+    /// If the request concerns all topics or groups, or its ext fields lack a required name, the
+    /// result has [`UNNAMED`] in place of the names.
     fn named_resources<'a>(&self, request: &'a RemotingCommand) -> AclResources<'a> {
         if let AclResourceSource::Body(read) = self.resource_source {
             // If the body cannot be read, the request will fail, and names nothing.
@@ -279,6 +287,8 @@ impl RequiredPermission {
                 .collect();
         }
 
+        // Most requests name their topic in the field `topic`. V2 headers have one-letter field
+        // names.
         let topic_field = match request.code {
             code::SEND_REPLY_MESSAGE_V2 => "b",
             code::GET_LITE_TOPIC_INFO | code::GET_LITE_CLIENT_INFO => "parentTopic",
@@ -296,26 +306,29 @@ impl RequiredPermission {
         let groups = GROUP_FIELDS.iter().filter_map(|name| request.ext(name));
 
         let mut resources = AclResources::new();
-        let mut add = |kind, actions: AclActionSet, names: &mut dyn Iterator<Item = &'a str>| {
-            if actions.is_empty() {
-                return;
-            }
+        let mut add_resources =
+            |kind, actions: AclActionSet, names: &mut dyn Iterator<Item = &'a str>| {
+                if actions.is_empty() {
+                    return;
+                }
 
-            let previous_count = resources.len();
-            if matches!(self.resource_source, AclResourceSource::Fields) {
-                resources.extend(
-                    names
-                        .filter(|name| !name.is_empty())
-                        .map(|name| resource(kind, name.into(), actions)),
-                );
-            }
-            if resources.len() == previous_count && !self.resources_optional {
-                resources.push(resource(kind, UNNAMED.into(), actions));
-            }
-        };
+                let previous_count = resources.len();
+                if matches!(self.resource_source, AclResourceSource::Fields) {
+                    resources.extend(
+                        names
+                            .filter(|name| !name.is_empty())
+                            .map(|name| resource(kind, name.into(), actions)),
+                    );
+                }
 
-        add(AclResourceType::Topic, self.topic_actions, &mut { topics });
-        add(AclResourceType::Group, self.group_actions, &mut { groups });
+                // Without any name, the sender needs the permission on all resources of this kind.
+                if resources.len() == previous_count && !self.resources_optional {
+                    resources.push(resource(kind, UNNAMED.into(), actions));
+                }
+            };
+
+        add_resources(AclResourceType::Topic, self.topic_actions, &mut { topics });
+        add_resources(AclResourceType::Group, self.group_actions, &mut { groups });
         resources
     }
 }
@@ -372,7 +385,7 @@ fn of_group_config(
 ) -> Vec<RequestedAclResource<'static>> {
     let changes = attributes::changes(&config.attributes);
     let reads = AclActionSet::SUB.or(AclActionSet::GET);
-    attributes::values_set(&changes, lite::BIND_TOPIC)
+    attributes::assigned_values(&changes, lite::BIND_TOPIC)
         .map(|parent| resource(AclResourceType::Topic, parent.to_owned().into(), reads))
         .chain([group(needs, config.group_name)])
         .collect()
@@ -401,8 +414,10 @@ pub(super) fn of_deleted_groups(needs: &RequiredPermission, body: &[u8]) -> Body
     Ok(names.map(|name| group(needs, name)).collect())
 }
 
-/// Authenticates the sender of a request. `previous` caches the principal of the connection's last
-/// request.
+/// Authenticates the sender of a request, and returns its principal. For a forwarded request, that
+/// is the client on whose behalf the sender acts.
+///
+/// `previous` caches the sender of the connection's last request.
 pub(super) fn authenticate(
     authorizer: &Authorizer,
     connection: &Connection,
@@ -435,7 +450,8 @@ pub(super) fn authenticate(
 /// Returns the principal on whose behalf a request is forwarded to another broker.
 ///
 /// While access control is being turned on, the other broker may already require a user although
-/// this one does not. So the user of a signed request is authenticated here.
+/// this one does not. So if a request is signed but `principal` has no user, the signature is
+/// verified here.
 pub(super) fn signer(
     broker: &BrokerState,
     connection: &Connection,
@@ -474,8 +490,11 @@ pub(super) fn forwarded_address(
     signature.field(PRINCIPAL_ADDRESS)?.to_cow().parse().ok()
 }
 
-/// Authorizes a request by its row in the table of requests. The handler must be given this same
-/// `request`, so that it serves exactly what was authorized.
+/// Authorizes a request by `needs`, its row in the table of requests, and writes an audit record if
+/// the request is administrative. Typed requests pass unchecked, because their handlers authorize
+/// them.
+///
+/// The handler must be given this same `request`, so that it serves exactly what was authorized.
 pub(super) fn check(
     authorizer: &Authorizer,
     principal: &Principal,

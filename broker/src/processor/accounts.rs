@@ -26,6 +26,8 @@ fn acl(broker: &BrokerState, error_code: i32) -> Result<&Arc<PlainAclManager>, R
     broker.node.acl.as_ref().ok_or_else(disabled)
 }
 
+/// Applies `edit` to the accounts. A failure gets `error_code`, and a remark that begins with
+/// `description`.
 fn edit(
     broker: &BrokerState,
     edit: PlainAclEdit,
@@ -104,7 +106,8 @@ pub(super) fn update_white_list(
         .ext("aclFileFullPath")
         .filter(|path| !path.is_empty());
 
-    let change = PlainAclEdit::White(addresses.map(str::to_owned).collect(), file.map(Into::into));
+    let change =
+        PlainAclEdit::GlobalWhitelist(addresses.map(str::to_owned).collect(), file.map(Into::into));
     edit(
         broker,
         change,

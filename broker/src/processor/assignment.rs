@@ -18,7 +18,11 @@ use super::handler::{RequestError, RequestHandlerResult, body, invalid, ok, ok_j
 const POP: &str = "POP";
 const PULL: &str = "PULL";
 
-/// QUERY_ASSIGNMENT (400). A response without a list tells the consumer to keep its current queues.
+/// QUERY_ASSIGNMENT (400): returns the queues that a consumer should read, and whether it pops or
+/// pulls them.
+///
+/// If the queues or the consumer's share cannot be determined, the response is an empty JSON
+/// object, which tells the consumer to keep its current queues.
 pub(super) async fn query_assignment(
     broker: Arc<BrokerState>,
     request: RemotingCommand,
@@ -33,7 +37,7 @@ pub(super) async fn query_assignment(
     }
 
     let config = broker.node.config();
-    let mode = mode(&broker, &query.topic, &query.consumer_group);
+    let mode = request_mode(&broker, &query.topic, &query.consumer_group);
     let Some(queues) = readable_queues(&broker, &query.topic).await else {
         return ok_text("{}".to_owned());
     };
@@ -59,8 +63,8 @@ pub(super) async fn query_assignment(
     })
 }
 
-/// Returns the consumer's share of `queues`, or `None` if its group has no members here or its
-/// strategy is unknown.
+/// Returns the consumer's share of `queues`, or `None` if its group has no members on this broker
+/// or the allocation strategy is unknown.
 fn balanced_queues(
     broker: &BrokerState,
     query: &QueryAssignmentRequestBody,
@@ -86,7 +90,7 @@ fn balanced_queues(
 
 /// Returns whether a group pops or pulls a topic. The retry topics of pull consumers are always
 /// pulled.
-pub(crate) fn mode(
+pub(crate) fn request_mode(
     broker: &BrokerState,
     topic: &str,
     group: &str,
@@ -114,7 +118,7 @@ pub(crate) fn mode(
 }
 
 /// Returns all readable queues of a topic, in order. If the name servers provide no route, it
-/// returns only this broker's queues.
+/// returns only this broker's queues, or `None` if this broker does not have the topic.
 async fn readable_queues(broker: &BrokerState, topic: &str) -> Option<Vec<MessageQueue>> {
     if let Some(route) = broker.routes.topic_route(topic).await {
         return Some(readable_queues_of_route(&route, topic));
@@ -179,10 +183,13 @@ impl AllocateStrategy {
     }
 }
 
-/// Returns the queues of a consumer (upstream `QueryAssignmentProcessor`).
+/// Returns the queues of the consumer `client_id` among `members` (upstream
+/// `QueryAssignmentProcessor`).
 ///
-/// `pop_share` is set for consumers that pop. They can share queues, so each one also gets the
-/// queues of that many following members.
+/// `pop_share` is `None` for consumers that pull, which divide the queues by `strategy`. Consumers
+/// that pop can share queues, so each one also gets the queues of the `pop_share` members that
+/// follow it. If `pop_share` is not positive or covers all other members, they all share all
+/// queues.
 fn assign(
     strategy: AllocateStrategy,
     queues: &[MessageQueue],
@@ -193,8 +200,9 @@ fn assign(
     let neighbor_count = pop_share
         .and_then(|share| usize::try_from(share).ok())
         .filter(|count| *count > 0 && count + 1 < members.len());
-    if pop_share.is_some() && neighbor_count.is_none() {
-        // All members share all queues. The id -1 stands for any queue of a broker.
+    let shares_all_queues = pop_share.is_some() && neighbor_count.is_none();
+    if shares_all_queues {
+        // Assign one entry for each broker. The queue id -1 stands for any queue of that broker.
         let any_queue =
             |queue: &MessageQueue| MessageQueue::new(&*queue.topic, &*queue.broker_name, -1);
         return queues.iter().map(any_queue).collect();
@@ -204,19 +212,22 @@ fn assign(
         return BTreeSet::new();
     };
     if neighbor_count.is_some() && members.len() > queues.len() {
-        // There are more members than queues, but each member still gets one queue.
+        // There are more popping members than queues. Instead of leaving some idle, give each
+        // member one queue, round-robin.
         let queue = position
             .checked_rem(queues.len())
             .map(|index| queues[index].clone());
         return queue.into_iter().collect();
     }
 
+    // Take the member's own share and those of its neighbors, wrapping around at the last member.
     (position..=position + neighbor_count.unwrap_or(0))
         .flat_map(|index| strategy.allocate(queues, members.len(), index % members.len()))
         .collect()
 }
 
-/// SET_MESSAGE_REQUEST_MODE (401). Waits for the log, so it may block.
+/// SET_MESSAGE_REQUEST_MODE (401): sets whether a group pops or pulls a topic. Waits for the log,
+/// so it may block.
 pub(crate) fn set_message_request_mode(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,

@@ -102,7 +102,8 @@ const TOPIC_ATTRIBUTES: &[AttributeSpec] = &[
     AttributeSpec::changeable(lite::EXPIRATION, |value| {
         in_range(value, -1, lite::MAX_EXPIRATION_MINUTES)
     }),
-    // Our own attributes. Brokers set the last two, but tools that copy a topic send them too.
+    // Our own attributes. Brokers set `ORDER_QUEUES` and `ORDER_WRITER`, but tools that copy a
+    // topic send them too.
     AttributeSpec::changeable(ORDER_PLACEMENT, |value| {
         one_of(value, &[PLACEMENT_CLUSTER, PLACEMENT_BROKER])
     }),
@@ -186,7 +187,7 @@ pub(super) fn changes(map: &Attributes) -> String {
 }
 
 /// Returns the values that the comma-separated `change` assigns to the attribute `key`.
-pub(super) fn values_set<'a>(change: &'a str, key: &'a str) -> impl Iterator<Item = &'a str> {
+pub(super) fn assigned_values<'a>(change: &'a str, key: &'a str) -> impl Iterator<Item = &'a str> {
     parts(change)
         .filter_map(move |part| part.strip_prefix('+')?.strip_prefix(key)?.strip_prefix('='))
 }
@@ -196,15 +197,19 @@ fn parts(change: &str) -> impl Iterator<Item = &str> {
     parts.filter(|part| !part.is_empty())
 }
 
-/// Applies comma-separated changes (upstream `AttributeUtil.alterCurrentAttributes`). `current` is
-/// `None` for a new topic or group. An empty change alters nothing.
+/// Applies the comma-separated changes in `change` (`+key=value` or `-key`) to the `current`
+/// attributes, and returns the result (upstream `AttributeUtil.alterCurrentAttributes`).
+///
+/// `find_spec` returns the rules for a key. `current` is `None` for a new topic or group, which may
+/// set unchangeable attributes but cannot remove any. An empty change alters nothing.
 pub(super) fn alter(
-    find: fn(&str) -> Option<&'static AttributeSpec>,
+    find_spec: fn(&str) -> Option<&'static AttributeSpec>,
     current: Option<Attributes>,
     change: &str,
 ) -> Result<Attributes, AttributeChangeError> {
-    let spec_of =
-        |key: &str| find(key).ok_or_else(|| AttributeChangeError::UnsupportedKey(key.to_owned()));
+    let spec_of = |key: &str| {
+        find_spec(key).ok_or_else(|| AttributeChangeError::UnsupportedKey(key.to_owned()))
+    };
     let unchangeable = |key: &str| AttributeChangeError::Unchangeable(key.to_owned());
 
     let is_new = current.is_none();

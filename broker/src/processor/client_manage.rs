@@ -20,9 +20,10 @@ use crate::pull::subscription;
 
 /// HEART_BEAT (34).
 ///
-/// It runs on the connection's own task, as the handling of a close does, so nothing is registered
-/// after the close. The response omits the ext fields of 5.x's heartbeat V2, which makes clients
-/// stay with V1.
+/// It runs on the connection's own task, like [`connection_closed`], so a client is never
+/// registered after its connection has closed.
+///
+/// The response omits the ext fields of 5.x's heartbeat V2, so that clients keep sending V1.
 pub(crate) fn heartbeat(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -74,6 +75,9 @@ pub(crate) fn register(
 ) -> Result<(), RequestError> {
     let ledger = &broker.clients.registration_memory;
     let connection = info.connection_id;
+
+    // Each registration is first admitted by the ledger, which limits the memory of the client
+    // tables. All memberships must share the ledger's copy of the client id.
     let info = ClientChannelInfo {
         client_id: ledger
             .admit_client_id(connection, &info.client_id)
@@ -110,8 +114,11 @@ pub(crate) fn no_room() -> RequestError {
     RequestError::new(response_code::SYSTEM_BUSY, remark)
 }
 
-/// Adds a consumer to its group and creates the group's retry topic. Returns false if there is no
-/// room for one of the subscriptions.
+/// Adds a consumer to its group, creates the group's retry topic, and notifies the members if they
+/// must rebalance.
+///
+/// Returns false only if there is no room for one of the subscriptions. If the group does not exist
+/// and cannot be created, the consumer is ignored and the result is true.
 fn register_consumer(
     broker: &Arc<BrokerState>,
     data: &ConsumerData,
@@ -130,7 +137,8 @@ fn register_consumer(
         return true;
     };
 
-    // A slave copies its topics from the master, and the master gets this heartbeat too.
+    // Only the master creates the retry topic. It gets this heartbeat too, and its slaves copy the
+    // topic from it.
     if group.retry_queue_nums > 0 && broker.node.is_master() {
         let topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{}", data.group_name);
         let created = broker.metadata.topics.create_for_group(
@@ -145,6 +153,8 @@ fn register_consumer(
     }
 
     let registration = broker.clients.consumers.register(data, info);
+
+    // Forget which topics the group has consumed here, because it may no longer read all of them.
     if registration.may_have_unsubscribed_topic {
         broker
             .metadata
@@ -173,6 +183,8 @@ pub(crate) fn unregister_client(
     }
 
     let consumer_group = request.text_or_blank("consumerGroup");
+
+    // Free the memory that was accounted for the two registrations.
     for registration in [
         ConnectionRegistrationItem::Producer(producer_group.to_owned()),
         ConnectionRegistrationItem::Consumer(consumer_group.to_owned()),
@@ -183,18 +195,16 @@ pub(crate) fn unregister_client(
             .release(connection.id(), &registration);
     }
 
-    if !consumer_group.is_empty()
-        && broker
-            .clients
-            .consumers
-            .unregister(consumer_group, connection.id())
-    {
+    let consumers = &broker.clients.consumers;
+    let has_left_group =
+        !consumer_group.is_empty() && consumers.unregister(consumer_group, connection.id());
+    if has_left_group {
         tracing::info!(
             group = consumer_group,
             client = request.text_or_blank("clientID"),
             "a consumer unregistered"
         );
-        if notifies_members(broker, consumer_group) {
+        if should_notify_members(broker, consumer_group) {
             notify_members(broker, consumer_group);
         }
     }
@@ -218,8 +228,8 @@ pub(crate) fn check_client_config(
 
 /// Removes the clients and the waiting requests of a closed connection or gRPC session.
 pub(crate) fn connection_closed(broker: &Arc<BrokerState>, connection: u64) {
-    broker.suspended_polls.closed(connection);
-    broker.suspended_polls.wake_pops_of(connection);
+    broker.suspended_polls.remove_connection(connection);
+    broker.suspended_polls.wake_pops_of_connection(connection);
     broker.node.connection_closed();
     broker.clients.connections.remove(connection);
     broker
@@ -228,14 +238,14 @@ pub(crate) fn connection_closed(broker: &Arc<BrokerState>, connection: u64) {
         .connection_closed(connection);
     broker.clients.producers.connection_closed(connection);
     for group in broker.clients.consumers.connection_closed(connection) {
-        if notifies_members(broker, &group) {
+        if should_notify_members(broker, &group) {
             notify_members(broker, &group);
         }
     }
 }
 
 /// Removes clients that sent no heartbeat for `channelExpiredTimeout` and closes their connections.
-/// Called every 10 s.
+/// Also removes expired queue locks. Called every 10 s.
 pub(crate) fn expire_clients(broker: &Arc<BrokerState>) {
     let now = broker.node.clock.monotonic();
     let timeout = u64::try_from(broker.node.config().channel_expired_timeout).unwrap_or(0);
@@ -243,7 +253,7 @@ pub(crate) fn expire_clients(broker: &Arc<BrokerState>) {
     let (changed_groups, expired_consumers) = broker.clients.consumers.expire(heartbeat_cutoff);
 
     for group in changed_groups {
-        if notifies_members(broker, &group) {
+        if should_notify_members(broker, &group) {
             notify_members(broker, &group);
         }
     }
@@ -262,7 +272,7 @@ pub(crate) fn expire_clients(broker: &Arc<BrokerState>) {
 }
 
 /// Whether a group's members are notified when its membership changes.
-fn notifies_members(broker: &BrokerState, group: &str) -> bool {
+fn should_notify_members(broker: &BrokerState, group: &str) -> bool {
     broker
         .metadata
         .groups

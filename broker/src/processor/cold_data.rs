@@ -13,8 +13,8 @@ use crate::pull::cold_read_limits;
 const READ_AHEAD: i32 = 0;
 const NO_READ_AHEAD: i32 = 1;
 
-/// UPDATE_COLD_DATA_FLOW_CTR_CONFIG (2001): sets the thresholds of individual groups. The body has
-/// lines of the form `group=bytes`.
+/// UPDATE_COLD_DATA_FLOW_CTR_CONFIG (2001): sets how many bytes individual groups may read from
+/// disk in 5 s. The body has lines of the form `group=bytes`.
 pub(crate) fn update_group_config(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,

@@ -58,9 +58,11 @@ pub(crate) fn get_broker_config(
         .with_body(text))
 }
 
-/// UPDATE_BROKER_CONFIG (25). Either all changes are applied or none. Dynamic keys take effect at
-/// once; the others are only written to the file and need a restart, and a super user. The function
-/// writes a file, so it may block.
+/// UPDATE_BROKER_CONFIG (25). Either all changes are applied or none. Writes the configuration
+/// file, so it may block.
+///
+/// Dynamic keys take effect at once. The other keys are only written to the file and take effect
+/// after a restart, and only a super user may change them.
 ///
 /// A successful response can have a remark, for example that a key needs a restart or that the file
 /// could not be written.
@@ -122,7 +124,9 @@ struct ConfigChanges<'a> {
 }
 
 impl<'a> ConfigChanges<'a> {
-    /// Sets each property in `trial_config` and groups the changes. Fails if a value is invalid.
+    /// Sets each property in `trial_config`, and sorts the changes into those that take effect
+    /// immediately and those that need a restart. Unknown and inapplicable keys only get a remark.
+    /// Fails if a value is invalid.
     fn classify(
         broker: &BrokerState,
         properties: &'a Properties,
@@ -190,10 +194,13 @@ impl<'a> ConfigChanges<'a> {
 
     /// Writes all changes to the configuration file and applies the dynamic ones. Returns the
     /// remarks for the response. Blocks.
+    ///
+    /// If the file cannot be written and any key needs a restart, this fails and changes nothing.
+    /// If all keys are dynamic, they are then changed in memory only.
     fn apply(self, broker: &Arc<BrokerState>) -> Result<Vec<String>, RequestError> {
         let Self {
             dynamic,
-            at_start,
+            at_start: restart_changes,
             mut remarks,
             ..
         } = self;
@@ -201,9 +208,9 @@ impl<'a> ConfigChanges<'a> {
         // Write the file first: without it, a key that needs a restart would never take effect.
         let write_result = broker
             .node
-            .write_config(at_start.iter().chain(&dynamic).copied());
+            .write_config(restart_changes.iter().chain(&dynamic).copied());
         if let Err(reason) = &write_result {
-            if let Some((key, _)) = at_start.first() {
+            if let Some((key, _)) = restart_changes.first() {
                 return Err(RequestError::system_error(format!(
                     "{key} takes effect only after a restart, but the configuration file cannot be written: {reason}; nothing was changed"
                 )));
@@ -220,7 +227,7 @@ impl<'a> ConfigChanges<'a> {
             }
         });
 
-        for (key, _) in &at_start {
+        for (key, _) in &restart_changes {
             remarks.push(format!("{key} takes effect after a restart"));
         }
         if dynamic.iter().any(|(key, _)| *key == "listenPort") {
@@ -231,7 +238,7 @@ impl<'a> ConfigChanges<'a> {
         }
 
         // Log only the keys, because values may be passwords.
-        let keys = Vec::from_iter(dynamic.iter().chain(&at_start).map(|(key, _)| *key));
+        let keys = Vec::from_iter(dynamic.iter().chain(&restart_changes).map(|(key, _)| *key));
         tracing::info!(
             keys = keys.join(","),
             remarks = (!remarks.is_empty()).then(|| remarks.join("; ")),

@@ -29,18 +29,19 @@ use crate::pop::{leases, pop_request};
 use crate::pull::forks;
 use crate::replication::ha::metadata_sync;
 
-/// How long a master that may have been replaced keeps renewing locks. Its consumers trust a lock
-/// for another 30 s, and the next master keeps it for 60 s.
+/// How long a master that may have been replaced keeps renewing locks. A consumer trusts a renewed
+/// lock for 30 s, and the next master keeps the lock for 60 s. So the consumer stops before the
+/// next master can grant the lock to another one.
 const MAX_UNCONFIRMED_RENEWALS: Duration = Duration::from_secs(15);
 /// The timeout for asking another broker group whether a consumer group reads a topic. Consumers
 /// wait for 3 s or more.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The ext field that marks a QUERY_TOPICS_BY_CONSUMER as another broker group's question whether a
-/// consumer group is new. Its value is the topic.
-const DECIDING_TOPIC: &str = "decidingTopic";
-/// The ext field in the response to a [`DECIDING_TOPIC`] question that says how many milliseconds
-/// ago a new consumer group began to read the topic.
-const READER_AGE: &str = "readerAgeMs";
+/// The ext field with which another broker group asks, in a QUERY_TOPICS_BY_CONSUMER, whether a
+/// consumer group is new to a topic. Its value is that topic.
+const DECIDING_TOPIC_FIELD: &str = "decidingTopic";
+/// The ext field in the response to a [`DECIDING_TOPIC_FIELD`] question that says how many
+/// milliseconds ago a new consumer group began to read the topic.
+const READER_AGE_FIELD: &str = "readerAgeMs";
 /// The placeholder that is reported as a group's only member during a forced rebalance, because
 /// clients ignore an empty list.
 const NO_MEMBER: &str = "forced-rebalance";
@@ -77,8 +78,11 @@ pub(crate) fn get_consumer_list_by_group(
 /// Rejects a request for offsets until a restarted master has fetched the offsets that were
 /// committed to its slaves while it was down. Otherwise a consumer that still has this broker's
 /// address would resume at a stale offset. A rejected consumer retries.
-pub(super) fn knows_offsets(broker: &BrokerState) -> Result<(), RequestError> {
+pub(super) fn ensure_offsets_known(broker: &BrokerState) -> Result<(), RequestError> {
     let is_undecided = broker.node.role.role() == ReplicaRole::Undecided;
+
+    // A master with a fixed role accepts slaves as soon as it has queried them, so it has their
+    // offsets by then, even if its role is still undecided.
     if is_undecided && (broker.node.elects_master() || !broker.node.accepts_slaves()) {
         return Err(broker.not_master().into());
     }
@@ -87,8 +91,9 @@ pub(super) fn knows_offsets(broker: &BrokerState) -> Result<(), RequestError> {
 
 /// QUERY_CONSUMER_OFFSET (14).
 ///
-/// Without a stored offset, the response is 0 for a young queue, so that its messages are read from
-/// the start. For other queues it is QUERY_NOT_FOUND (22), and the client decides where to start.
+/// Without a stored offset, the response is 0 for a young queue, whose first message is still in
+/// memory, so that the queue is read from the start. For other queues it is QUERY_NOT_FOUND (22),
+/// and the client decides where to start.
 ///
 /// For an empty queue, upstream answers 22 too. A client that wants to start at the end then asks
 /// for the maximum offset with a second request, and it misses messages that arrive between the two
@@ -123,30 +128,39 @@ enum ReaderStatus {
     New(ReaderStart),
 }
 
-/// Determines whether the request's consumer group is new to its topic. If this broker has no
-/// offsets of the group, it asks the topic's other broker groups.
+/// Determines whether the request's consumer group is new to its topic, and if so, when it began to
+/// read.
+///
+/// If this broker has no offsets of the group, it asks the masters of the topic's other broker
+/// groups. The group is new only if all of them respond and none knows it as an established reader.
 async fn reader_status(
     broker: &BrokerState,
     request: &RemotingCommand,
 ) -> Result<ReaderStatus, RequestError> {
     let group = request.text("consumerGroup")?;
     let topic = request.text("topic")?;
-    if knows_offsets(broker).is_err() || broker.metadata_sync.is_initial_copy() {
+
+    // This broker cannot tell while its own offsets are incomplete.
+    if ensure_offsets_known(broker).is_err() || broker.metadata_sync.is_initial_copy() {
         return Ok(ReaderStatus::Unknown);
     }
 
+    // Reuse an earlier finding that the group is new.
     let readers = &broker.clients.new_readers;
     let clock = &broker.node.clock;
     if let Some(start) = readers.get(group, topic, clock.monotonic()) {
         return Ok(ReaderStatus::New(start));
     }
-    // All messages of a retry topic are meant for the group, however new the group is.
+    // A group with offsets for the topic is established. So is the reader of a retry topic, because
+    // all its messages are meant for the group, however new the group is.
     if broker.metadata.offsets.offsets(group, topic).is_some()
         || topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)
     {
         return Ok(ReaderStatus::Established);
     }
 
+    // Do not ask the other broker groups about an unknown topic or an invalid group, or if the
+    // client wants only a stored offset.
     if broker.metadata.topics.get(topic).is_none()
         || validate_group(group).is_err()
         || request.ext_bool("setZeroIfNotFound") == Some(false)
@@ -154,7 +168,8 @@ async fn reader_status(
         return Ok(ReaderStatus::Unknown);
     }
 
-    // A consumer that was started before its topic existed finds the broker only much later.
+    // The group began to read when it subscribed, not now: a consumer that was started before its
+    // topic existed finds this broker only much later.
     let members = broker.clients.consumers.group(group);
     let subscribed_at = members.and_then(|members| members.subscribed_at_ms(topic, &**clock));
     let mut start = ReaderStart {
@@ -167,7 +182,7 @@ async fn reader_status(
     };
     let question = RemotingCommand::request(request_code::QUERY_TOPICS_BY_CONSUMER)
         .with_ext("group", group)
-        .with_ext(DECIDING_TOPIC, topic);
+        .with_ext(DECIDING_TOPIC_FIELD, topic);
     let peers = route
         .broker_datas
         .iter()
@@ -178,6 +193,7 @@ async fn reader_status(
     }))
     .await;
 
+    // An answer is `None` if that broker group has no master or did not respond.
     if answers.iter().flatten().any(PeerAnswer::is_established) {
         return Ok(ReaderStatus::Established);
     }
@@ -185,7 +201,7 @@ async fn reader_status(
         return Ok(ReaderStatus::Unknown);
     }
 
-    // The group is new everywhere. It began when the first broker group saw it.
+    // The group is new everywhere. Its start is the earliest time at which any broker group saw it.
     let peer_start_times = answers.into_iter().filter_map(|answer| answer?.began_at_ms);
     start.time_ms = peer_start_times.fold(start.time_ms, i64::min);
     readers.insert(group, topic, start, clock.monotonic());
@@ -205,8 +221,8 @@ impl PeerAnswer {
     }
 }
 
-/// Sends a [`DECIDING_TOPIC`] question to the master at `address`. Returns `None` if there is no
-/// valid response in time.
+/// Sends a [`DECIDING_TOPIC_FIELD`] question to the master at `address`. Returns `None` if there is
+/// no valid response in time.
 async fn ask_peer(
     broker: &BrokerState,
     address: &str,
@@ -221,21 +237,22 @@ async fn ask_peer(
         .filter(RemotingCommand::is_success)?;
 
     let topics = response.json::<TopicList>().ok()?.topic_list;
-    let age_ms = response.optional_number::<i64>(READER_AGE).ok()?;
+    let age_ms = response.optional_number::<i64>(READER_AGE_FIELD).ok()?;
     Some(PeerAnswer {
         reads_topic: topics.contains(topic),
         began_at_ms: age_ms.map(|age_ms| broker.node.clock.now_ms().saturating_sub(age_ms)),
     })
 }
 
-/// Completes the response to a QUERY_TOPICS_BY_CONSUMER, if another broker group asks whether a
-/// group is new.
+/// Completes the response to a QUERY_TOPICS_BY_CONSUMER in which another broker group asks whether
+/// a consumer group is new. If the group is new here, this adds [`READER_AGE_FIELD`]. Any other
+/// response is returned unchanged.
 pub(super) fn answer_peer_question(
     broker: &BrokerState,
     request: &RemotingCommand,
     response: RemotingCommand,
 ) -> RequestHandlerResult {
-    let Some(topic) = request.ext(DECIDING_TOPIC) else {
+    let Some(topic) = request.ext(DECIDING_TOPIC_FIELD) else {
         return Ok(response);
     };
     if !broker.node.is_master() {
@@ -250,17 +267,24 @@ pub(super) fn answer_peer_question(
         return Ok(response);
     };
     let age_ms = clock.now_ms().saturating_sub(start.time_ms);
-    Ok(response.with_ext(READER_AGE, age_ms.to_string()))
+    Ok(response.with_ext(READER_AGE_FIELD, age_ms.to_string()))
 }
 
 /// Builds the response to QUERY_CONSUMER_OFFSET. May read from disk.
+///
+/// The response has the group's stored offset, if there is one. Otherwise it has the offset at
+/// which this broker wants the group to start, or it is QUERY_NOT_FOUND, which lets the client
+/// choose.
+///
+/// A [fork](broker_core::forks) is the point at which the log once lost its tail. Offsets past it
+/// may refer to lost messages.
 fn start_offset(
     broker: &BrokerState,
     principal: &Principal,
     request: &RemotingCommand,
     reader: ReaderStatus,
 ) -> RequestHandlerResult {
-    knows_offsets(broker)?;
+    ensure_offsets_known(broker)?;
     let group = request.text("consumerGroup")?;
     let topic = request.text("topic")?;
     let queue_id = queue_of(broker, request)?;
@@ -279,23 +303,30 @@ fn start_offset(
     }
 
     if let Some(offset) = broker.metadata.offsets.query(group, topic, queue_id) {
+        // Record that the client got this offset from the broker, so that it is not rewound to a
+        // fork. That does not apply if the offset itself may refer to lost messages.
         let forks = broker.state_log.forks();
         if !forks.is_commit_unproven(group, topic, queue_id) {
             forks.offer(principal.address(), topic, queue_id, offset);
         }
         return offset_response(offset);
     }
+
+    // The group has no offset for this queue, and this client wants only a stored one.
     if request.ext_bool("setZeroIfNotFound") == Some(false) {
         return Err(not_found(
             "Not found, do not set to zero, maybe this group boot first",
         ));
     }
 
-    // The group has no offset for this queue.
+    // Choose a start offset. An empty queue has only one.
     let (min, max) = broker.store.offset_range(topic, queue_id)?;
     if min >= max {
         return offset_response(max);
     }
+
+    // The group reads the whole queue if the queue is young, if it was added to a topic that the
+    // group already reads, or if its first message was stored after the group began to read.
     let reads_from_start = match reader {
         ReaderStatus::Unknown => min <= 0 && broker.is_in_memory(topic, queue_id, 0)? == Some(true),
         ReaderStatus::Established => true,
@@ -311,14 +342,16 @@ fn start_offset(
         return offset_response(min.max(0));
     }
 
-    // Soon after a fork, a group without an offset may be a running one whose offsets were lost.
-    // Its other members still have theirs, and it must not skip to the end of the queue.
+    // Soon after a fork, a group without an offset may be a running one whose offsets were lost. If
+    // its members chose the end of the queue, they would skip the messages since the fork. So they
+    // start at the fork instead.
     let forks = broker.state_log.forks();
     let members = broker.clients.consumers.group(group);
     let starts_at_end = members.is_some_and(|members| members.starts_at_end());
     match forks.recent_end(topic, queue_id, broker.node.clock.now_ms()) {
         Some(fork_end) if starts_at_end => return offset_response(fork_end.clamp(min, max)),
-        // The client chooses its first offset, but the group must still cross the fork.
+        // The client chooses its first offset. The group is not exempted, so an offset past the
+        // fork is still rewound.
         Some(_) => {}
         // Without a recent fork, this is a new group, so it has no offsets from lost messages.
         None => broker.state_log.exempt_from_forks(group, topic, queue_id),
@@ -347,14 +380,18 @@ fn offset_response(offset: i64) -> RequestHandlerResult {
     Ok(RemotingCommand::response(response_code::SUCCESS).with_ext("offset", offset.to_string()))
 }
 
-/// UPDATE_CONSUMER_OFFSET (15).
+/// UPDATE_CONSUMER_OFFSET (15): commits a group's offset in a queue.
+///
+/// The sender is a consumer, a tool, or a slave that passes on a commit that it has accepted in
+/// place of this master. A slave adds how far it has applied the log, and the master's offset that
+/// the commit has replaced (the base offset).
 pub(crate) fn update_consumer_offset(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    knows_offsets(broker)?;
+    ensure_offsets_known(broker)?;
     let group = request.text("consumerGroup")?;
     let topic = request.text("topic")?;
     let queue_id = queue_of(broker, request)?;
@@ -366,7 +403,7 @@ pub(crate) fn update_consumer_offset(
             "this master is cut off from its group, and may have been replaced",
         ));
     }
-    // Only a commit that a slave passes on carries the position up to which it has applied the log.
+    // Reject a slave's commit if it may be older than a deletion or reset, which it would undo.
     let slave_position = request.optional_number(metadata_sync::STATE_LOG_POSITION)?;
     if slave_position.is_some_and(|position| broker.state_log.is_stale(position)) {
         return Err(RequestError::system_error(
@@ -385,13 +422,15 @@ pub(crate) fn update_consumer_offset(
         connection_id: connection.id(),
         address: principal.address(),
     };
-    // A slave that has applied the log has already limited the commit that it passes on.
+    // Limit the offset to a fork of the log that the consumer has not crossed yet, so that it skips
+    // no messages. A slave has already done that for a commit that it passes on.
     let offset = match slave_position {
         Some(_) => offset,
         None => consumer.limit_commit(broker, offset),
     };
 
-    // A commit that a slave passes on must not undo progress that consumers have made here since.
+    // A slave's commit must not undo progress that consumers have made here since. So it may only
+    // move the offset forward if the offset differs from the base offset, or if the group pops.
     if let Some(base_offset) = request.optional_number::<i64>(metadata_sync::BASE_OFFSET)? {
         let has_changed_here = offsets
             .query(group, topic, queue_id)
@@ -404,8 +443,8 @@ pub(crate) fn update_consumer_offset(
 
     match offsets.commit(group, topic, queue_id, offset) {
         OffsetCommitOutcome::Stored => {
-            // If a group pops and has no members, the commit is a reset by a tool. Members only
-            // report their own progress.
+            // If a group pops but has no members, the commit comes from a tool and is a reset, so
+            // the leases must follow it. A commit from a member only reports its progress.
             if broker.pop_leases.find(group, topic).is_some()
                 && broker.clients.consumers.group(group).is_none()
             {
@@ -425,7 +464,8 @@ fn check_commit_target(
     topic: &str,
     queue_id: i32,
 ) -> Result<(), RequestError> {
-    // A slave cannot create the group, but keeps its offsets while the master is unavailable.
+    // A slave cannot create a group. But while the master is unavailable, it accepts the offsets of
+    // a group that the master would create automatically.
     let accepts_unknown_groups =
         !broker.node.is_master() && broker.node.config().auto_create_subscription_group;
     let is_group_accepted = broker.metadata.groups.find(group).is_some()
@@ -518,9 +558,10 @@ pub(crate) fn get_earliest_msg_storetime(
         .with_ext("timestamp", timestamp.to_string()))
 }
 
-/// Whether this broker is still the master, or was confirmed as master within
-/// [`MAX_UNCONFIRMED_RENEWALS`]. The role alone does not show that: in controller mode, a
-/// partitioned master keeps its role.
+/// Whether this broker has been the master since it read `term` and the acknowledgement `epoch`.
+///
+/// In controller mode, a partitioned master keeps its role. So there it must also have been
+/// confirmed as master within the last [`MAX_UNCONFIRMED_RENEWALS`].
 fn still_leads(broker: &BrokerState, term: u64, epoch: u64) -> bool {
     let since = broker
         .node
@@ -535,8 +576,11 @@ fn still_leads(broker: &BrokerState, term: u64, epoch: u64) -> bool {
             .is_none_or(|election| election.replica().has_led_at(term, since))
 }
 
-/// LOCK_BATCH_MQ (41). Consumers trust a lock for 30 s. So in a group that elects its master, a new
-/// lock is granted only when the next master would know it.
+/// LOCK_BATCH_MQ (41): grants or renews queue locks, and returns the queues that the client holds.
+///
+/// Consumers trust a lock for 30 s, even across a change of master. So in a group that elects its
+/// master, the response waits until new locks are durable in the log, where the next master finds
+/// them.
 pub(crate) async fn lock_batch_mq(
     broker: Arc<BrokerState>,
     request: RemotingCommand,
@@ -554,10 +598,14 @@ pub(crate) async fn lock_batch_mq(
         &lock.client_id,
         broker.node.clock.monotonic(),
     );
+
+    // A master that may have been replaced must not confirm locks, because its successor may grant
+    // them to other consumers.
     if broker.node.elects_master() && !still_leads(&broker, term, epoch) {
         return Err(DurabilityWaitError::Unconfirmed.into());
     }
 
+    // If any grant may not be durable yet, flush the log and wait for it before responding.
     if let Some(grants) = broker.clients.locks.unconfirmed_grants() {
         run_blocking(&broker, move |broker| {
             broker

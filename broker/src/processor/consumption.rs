@@ -25,7 +25,8 @@ pub(super) const TOPIC_LIST_SEPARATOR: char = ';';
 /// for.
 const MAX_QUEUE_ENTRIES: i32 = 4096;
 
-/// GET_CONSUME_STATS (208). Reads timestamps of messages, so it may block.
+/// GET_CONSUME_STATS (208): a group's offsets and consumption rate, in the topic `topic`, in the
+/// topics of `topicList`, or else in all its topics. Reads timestamps of messages, so it may block.
 pub(crate) fn get_consume_stats(
     broker: &Arc<BrokerState>,
     principal: &Principal,
@@ -56,6 +57,8 @@ pub(crate) fn get_consume_stats(
         stats.lite_lag = Some(lag.unacked_message_count);
         stats.lite_lag_ms = Some(lag.age_ms(broker.node.clock.now_ms()));
         stats.consume_tps = broker.node.stats.group_tps(&lag.parent_topic, group);
+
+        // The ranking reveals the names of lite topics, so it needs a permission on their parent.
         if principal.may(request.code, inspect_resource(&lag.parent_topic)) {
             stats.lite_lag_top_k = lag.top_lite_topics_by_count;
         }
@@ -97,12 +100,15 @@ pub(crate) fn get_broker_consume_stats(
             add_consume_stats(broker, &scanner, &group, &topic, &mut stats)?;
             for offsets in stats.offset_table.values() {
                 list.total_diff += offsets.lag();
+
+                // Messages are in flight if they were pulled but not committed yet.
                 list.total_inflight_diff += offsets.pull_offset.unwrap_or(offsets.consumer_offset)
                     - offsets.consumer_offset;
             }
             group_stats.push(stats);
         }
 
+        // The lag in lite topics gets an entry of its own.
         if !is_order_only && let Some(lag) = LiteConsumerGroupLag::of(broker, &group, 0) {
             group_stats.push(ConsumeStats {
                 lite_lag: Some(lag.unacked_message_count),
@@ -143,18 +149,22 @@ fn add_consume_stats(
         let consumer_offset = backlog.first_offset;
         let filtered_count = broker_offset - consumer_offset - backlog.message_count;
 
+        // The pull offset is the end of the delivered messages, so it is at least the consumer
+        // offset.
         let recorded_pull_offset = broker
             .metadata
             .offsets
             .query_pull_offset(group, name, queue_id)
             .unwrap_or(0)
             .max(consumer_offset);
-        // Leases survive a restart, unlike the pull offset.
+        // The recorded pull offset is lost in a restart, but leases are not. So also use the leases
+        // of a group that pops.
         let pop_offset = leases
             .as_ref()
             .and_then(|leases| next_pop_offset(leases, queue_id));
         let pull_offset = recorded_pull_offset.max(pop_offset.unwrap_or(0));
 
+        // The store time of the last consumed message, or 0 if there is none.
         let last_timestamp = match consumer_offset {
             0 => 0,
             offset => broker
@@ -264,7 +274,11 @@ fn subscription(broker: &BrokerState, group: &str, topic: &str) -> Option<Subscr
     Some((*broker.clients.consumers.group(group)?.subscription(topic)?).clone())
 }
 
-/// QUERY_CONSUME_TIME_SPAN (303). Reads timestamps of messages, so it may block.
+/// QUERY_CONSUME_TIME_SPAN (303): for each queue, the store times of its first, its last and the
+/// last consumed message, and the age of the oldest unconsumed message. The time of a missing
+/// message is -1.
+///
+/// Reads timestamps of messages, so it may block.
 pub(crate) fn query_consume_time_span(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -287,7 +301,7 @@ pub(crate) fn query_consume_time_span(
     let scanner = BacklogScanner::new(broker);
     let filter = scanner.filter(group, name);
 
-    let span = |queue_id| -> Result<QueueTimeSpan, RequestError> {
+    let queue_time_span = |queue_id| -> Result<QueueTimeSpan, RequestError> {
         let max_offset = store.max_offset(name, queue_id);
         let min_time = store.earliest_store_time(name, queue_id)?;
         let max_time = if max_offset > 0 {
@@ -296,6 +310,7 @@ pub(crate) fn query_consume_time_span(
             -1
         };
 
+        // The group's next message is the first after its committed offset that passes its filter.
         let committed_offset = broker
             .metadata
             .offsets
@@ -326,7 +341,7 @@ pub(crate) fn query_consume_time_span(
         })
     };
 
-    let spans = (0..topic.config.read_queue_nums).map(span);
+    let spans = (0..topic.config.read_queue_nums).map(queue_time_span);
     ok_json(&QueryConsumeTimeSpanBody {
         consume_time_span_set: spans.collect::<Result<_, _>>()?,
     })
@@ -352,6 +367,8 @@ pub(crate) fn clone_group_offset(
     broker.change_state(|| clone_offsets(broker, request))
 }
 
+/// Copies the offsets of `srcGroup` to `destGroup`, for the request's topic or else for all topics.
+/// Unless the request has `offline`, topics that the source group does not read are skipped.
 fn clone_offsets(broker: &BrokerState, request: &RemotingCommand) -> RequestHandlerResult {
     let source = request.text("srcGroup")?;
     let destination = request.text("destGroup")?;
@@ -382,7 +399,9 @@ fn clone_offsets(broker: &BrokerState, request: &RemotingCommand) -> RequestHand
     ok()
 }
 
-/// QUERY_CONSUME_QUEUE (321). Reads queue files, so it may block.
+/// QUERY_CONSUME_QUEUE (321): up to `count` entries of a consume queue, from offset `index` on. If
+/// the request names a group, the response also has its subscription. Reads queue files, so it may
+/// block.
 pub(crate) fn query_consume_queue(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -405,6 +424,9 @@ pub(crate) fn query_consume_queue(
     };
     if !group.is_empty() {
         response.subscription_data = subscription(broker, group, topic);
+
+        // `filter_data` is the group's compiled filter as JSON in upstream. This broker always
+        // reports `null` for a subscribed group.
         response.filter_data = Some(match &response.subscription_data {
             None => format!("{group}@{topic} is not online!"),
             Some(_) => "null".to_owned(),

@@ -1,4 +1,4 @@
-//! Responses to requests other than sends that wait until the log is written.
+//! Responses that must wait until the log is written, for requests other than sends.
 
 use std::sync::Arc;
 
@@ -30,7 +30,8 @@ impl DeferredResponseContext {
         }
     }
 
-    /// Builds a successful response that is held until the log meets `target`.
+    /// Builds a successful response that is held until the log meets `target`. It reuses the
+    /// acknowledgement of a send, with 0 in the fields that describe a stored message.
     pub(super) fn pending(
         &self,
         payload: SendAckPayload,

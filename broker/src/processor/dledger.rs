@@ -81,6 +81,8 @@ pub(crate) fn transfer_leadership(
 
     crate::forward::prepare_transfer(&broker.state);
     group.transfer(target).map_err(|error| {
+        // If the transfer does not start, stop holding commits. But after `Busy`, another transfer
+        // may be in progress, which still needs them held.
         if error != member::RaftAdminRequestError::Busy {
             broker.state.clients.forwarding.end_transfer();
         }

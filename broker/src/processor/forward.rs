@@ -69,7 +69,10 @@ pub(super) enum Interception {
     SetAside(Duration),
 }
 
-/// Forwards, holds or refuses a request.
+/// Decides what a broker that may not be the master does with a request, and carries that out: it
+/// forwards the request to the master, holds it for another attempt, or refuses it.
+///
+/// The result tells the caller whether it still has to serve the request or set it aside.
 #[cold]
 pub(super) fn intercept(
     broker: &Arc<BrokerState>,
@@ -83,6 +86,8 @@ pub(super) fn intercept(
         return Interception::ServeLocally;
     };
 
+    // If another broker has forwarded the request, it names the term in which it took this broker
+    // for the master.
     let header = &request.header;
     let sender_term = if header.flag & FLAG_FORWARDED != 0 {
         header.ext_get(MASTER_TERM).and_then(|t| t.parse().ok())
@@ -91,15 +96,18 @@ pub(super) fn intercept(
     };
     let mut decision = forwarder.decide(broker, connection, policy, sender_term);
 
-    // Authorize lease changes here, because an Apache master would serve them with this broker's
-    // permissions.
-    if policy == ForwardPolicy::AlsoWithFixedRoles
+    // Acknowledgements and other changes of pop leases must be authorized before they are
+    // forwarded, because an Apache master would serve them with this broker's permissions.
+    let is_lease_change = policy == ForwardPolicy::AlsoWithFixedRoles;
+    if is_lease_change
         && matches!(decision, ForwardDecision::Forward(_))
         && let Err(error) = pop::authorize_lease_change(broker, principal, request)
     {
         decision = ForwardDecision::Refuse(error);
     }
 
+    // Each arm either returns, or yields the error with which the request is refused.
+    // `defer_request` pauses the connection and retries the request later.
     let error = match decision {
         ForwardDecision::Local => return Interception::ServeLocally,
         ForwardDecision::Hold(delay) => {
@@ -107,8 +115,9 @@ pub(super) fn intercept(
             return Interception::Handled;
         }
         ForwardDecision::Refuse(error) => {
-            // A oneway send is set aside, so that the client's other requests are still rejected in
-            // time.
+            // The producer would not notice that a oneway send is refused, so it waits longer. It
+            // is set aside instead of pausing the connection, so that the client's other requests
+            // are still refused in time.
             if header.is_oneway()
                 && is_send(header.code)
                 && let Some(delay) = forwarder.hold_oneway_send()
@@ -135,8 +144,8 @@ pub(super) fn intercept(
                 return Interception::Handled;
             }
 
-            // There is no memory. Wait for the connection's requests in flight to free some, or
-            // reject.
+            // There is no memory. If the connection has requests in flight, wait until they free
+            // some. Otherwise, and for a pull or pop, refuse the request as busy.
             if connection.in_flight() > 0 && !is_poll(header.code) {
                 connection.defer_request(BACKPRESSURE_PAUSE);
                 return Interception::Handled;
@@ -170,7 +179,8 @@ pub(super) fn reserve(
     }
 }
 
-/// Returns when a request is forwarded to the master, or `None` if it is always served locally.
+/// Returns the policy for forwarding a request to the master, or `None` if the request is always
+/// served locally.
 fn policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Option<ForwardPolicy> {
     match request.header.code {
         code::SEND_MESSAGE
@@ -187,11 +197,14 @@ fn policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Option<For
     }
 }
 
-/// Returns when a pull is forwarded to the master.
+/// Returns the policy for forwarding a pull to the master, or `None` if it is served locally.
 ///
-/// With `slaveReadEnable`, a slave serves the pulls that are meant for it, unless they would wait
-/// for new messages. It recognizes them by the missing commit offset, which consumers send only to
-/// a master.
+/// Pulls are forwarded only in a group that elects its master. With `slaveReadEnable`, a slave
+/// serves a pull itself, except in three cases:
+///
+/// - The pull has a commit offset, which consumers send only to a master.
+/// - The pull would wait for new messages.
+/// - The slave does not know the consumer's subscription.
 fn pull_policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Option<ForwardPolicy> {
     if !broker.node.elects_master() {
         return None;
@@ -224,12 +237,15 @@ fn pull_policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Optio
         return Some(ForwardPolicy::IfReachable);
     }
 
-    // Even a slave that is still catching up serves the messages that it has.
+    // A slave serves the messages that it has, even while it is catching up. But while its role is
+    // undecided, its log may have diverged from the master's.
     (broker.node.role.role() == ReplicaRole::Undecided).then_some(ForwardPolicy::IfUndecided)
 }
 
 /// Sends a request to the master, and relays the response to the client from a separate task, which
 /// holds `memory` until then.
+///
+/// If forwarding fails, a pull or pop gets an empty response, and any other request an error.
 fn forward(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -240,6 +256,9 @@ fn forward(
 ) {
     let mut command = request.to_command();
     let correlation = request.reply_key();
+
+    // The master may not have received the consumer's heartbeat, so the pull carries its
+    // subscription.
     if matches!(command.code, code::PULL_MESSAGE | code::LITE_PULL_MESSAGE)
         && let Ok(pull) = PullHeader::parse(&request.header)
     {
@@ -249,17 +268,19 @@ fn forward(
     let principal = &access::signer(broker, connection, principal, request);
     let code = command.code;
     let empty_response = empty_poll_response(&command);
+
+    // A pull or pop may wait for a long time, so it does not count as bytes in flight.
     let in_flight_bytes = if is_poll(code) { 0 } else { request.frame_len };
     connection.begin_waiting(in_flight_bytes);
     let master_response = link.send(broker, principal, command);
 
-    let translate = namespace::response_translator(request);
+    let strip_namespace = namespace::response_translator(request);
     let refusal_policy = RefusalPolicy::of_connection(broker, connection, request);
     let broker = Arc::clone(broker);
     let connection = Arc::clone(connection);
     runtime::task::spawn(async move {
         let _memory = memory;
-        let response = match (translate(master_response.await), empty_response) {
+        let response = match (strip_namespace(master_response.await), empty_response) {
             (Ok(response), _) | (Err(_), Some(response)) => response,
             (Err(error), None) => refusal(&broker, code, error),
         };

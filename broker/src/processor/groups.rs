@@ -27,8 +27,10 @@ use crate::pop::leases;
 use crate::pop::retries::pop_retry_topics;
 use crate::pull::subscription::READ_FORBIDDEN_BIT;
 
-/// Checks the new configuration of a group. Its attributes are changes, `+key` or `-key`
-/// (upstream `SubscriptionGroupManager.updateSubscriptionGroupConfig`).
+/// Checks the new configuration of a group, and returns it as it is to be stored.
+///
+/// The attributes in `config` are changes (`+key` or `-key`), which this applies to the group's
+/// current attributes (upstream `SubscriptionGroupManager.updateSubscriptionGroupConfig`).
 fn validate_group_config(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -47,6 +49,8 @@ fn validate_group_config(
         Quota::of_attributes(&config.attributes),
     )?;
 
+    // The retry topic of a new group `a_b` has the same name as the topic with the pop retries of
+    // group `a` on topic `b`. With access control, the new group must not gain access to those.
     if current.is_none() && Authorizer::of(broker).is_some() {
         let topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{}", config.group_name);
         if broker
@@ -154,8 +158,8 @@ impl AccessControlledRequest for GroupCreation<'_> {
     }
 }
 
-/// GET_SUBSCRIPTIONGROUP_CONFIG (352). As upstream, it creates a missing group: Apache's proxy
-/// refuses the consumers of a group that it does not find.
+/// GET_SUBSCRIPTIONGROUP_CONFIG (352). As in upstream, it creates a missing group, because Apache's
+/// proxy refuses the consumers of a group that it does not find.
 pub(crate) fn get_subscription_group(
     broker: &Arc<BrokerState>,
     _connection: &Arc<Connection>,
@@ -216,7 +220,8 @@ pub(crate) fn update_and_get_group_forbidden(
     })
 }
 
-/// DELETE_SUBSCRIPTIONGROUP (207). 4.9 says `removeOffset`, 5.x `cleanOffset`.
+/// DELETE_SUBSCRIPTIONGROUP (207). The flag that also deletes the offsets is called `removeOffset`
+/// in 4.9 and `cleanOffset` in 5.x.
 pub(crate) fn delete_subscription_group(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -224,7 +229,7 @@ pub(crate) fn delete_subscription_group(
     let name = request.text("groupName")?;
     let deletes_offsets = request.flag("cleanOffset") || request.flag("removeOffset");
     check_quota(broker, request, name, Quota::default())?;
-    leases::wait_loaded(broker)?;
+    leases::block_until_loaded(broker)?;
     confirm_deletion(broker, || delete_group(broker, name, deletes_offsets))?;
     ok()
 }
@@ -243,7 +248,7 @@ pub(crate) fn delete_subscription_group_list(
         check_quota(broker, request, name, Quota::default())?;
     }
 
-    leases::wait_loaded(broker)?;
+    leases::block_until_loaded(broker)?;
     for name in names {
         confirm_deletion(broker, || delete_group(broker, name, list.clean_offset))?;
     }
@@ -257,7 +262,8 @@ fn delete_group(
 ) -> Result<(), RequestError> {
     if deletes_offsets {
         leases::clear_group(broker, name).map_err(|error| leases::refusal(&error))?;
-        // Without its offsets, a new group of this name would get all old retries again.
+        // Delete the group's pop retry topics too. Once the offsets are gone, a new group of this
+        // name would get all old retries again.
         let topics = broker.metadata.offsets.topics_of_group(name);
         delete_topics(
             broker,

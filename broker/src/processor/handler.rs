@@ -91,9 +91,12 @@ impl ExtFieldGetters for RemotingCommand {
 /// GET_ALL_SUBSCRIPTIONGROUP_CONFIG.
 const MAX_PAGE_ROWS: usize = 2_000;
 
-/// Returns the requested page of a table, sorted by name, or `None` if the request asks for no
-/// page. If the table's version changed since the last page, the first page is returned, as
-/// upstream does: the client sees the new version and starts again.
+/// Returns the row range of the requested page in a table that is sorted by name, or `None` if the
+/// request asks for the whole table. `start_field` and `max_rows_field` are the names of the
+/// request's ext fields.
+///
+/// If the table's version changed since the last page, the first page is returned, as upstream
+/// does: the client sees the new version and starts again.
 ///
 /// Java's clients, tools and slaves of 5.4 and 5.5 stop when only one row is missing
 /// (`MQClientAPIImpl.getAllTopicConfig`, `BrokerOuterAPI.getAllTopicConfig`). Therefore a page also

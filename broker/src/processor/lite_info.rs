@@ -60,7 +60,7 @@ pub(crate) fn get_parent_topic_info(
 ) -> RequestHandlerResult {
     let GetParentTopicInfoRequestHeader { topic } = request.header()?;
     ok_json(&GetParentTopicInfoResponseBody {
-        ttl: expiration_minutes(&*parent(broker, &topic)?),
+        ttl: expiration_minutes(&*find_parent_topic(broker, &topic)?),
         groups: groups_by_parent(broker).remove(&topic).unwrap_or_default(),
         lmq_num: java_int(broker.store.light_queue_count()),
         lite_topic_count: java_int(broker.store.lite_queue_count(&topic)),
@@ -75,7 +75,7 @@ pub(crate) fn get_lite_topic_info(
 ) -> RequestHandlerResult {
     let header: GetLiteTopicInfoRequestHeader = request.header()?;
     let name = &header.lite_topic;
-    let topic = parent(broker, &header.parent_topic)?;
+    let topic = find_parent_topic(broker, &header.parent_topic)?;
     let queue = broker
         .store
         .light_queue(&lite::queue_name(topic.name(), name));
@@ -100,7 +100,8 @@ pub(crate) fn get_lite_topic_info(
     })
 }
 
-/// GET_LITE_CLIENT_INFO (200077).
+/// GET_LITE_CLIENT_INFO (200077): the lite topics that a client subscribes to, and when it was last
+/// active. For an unknown client, the access time and the count are -1.
 pub(crate) fn get_lite_client_info(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -108,8 +109,10 @@ pub(crate) fn get_lite_client_info(
     let header: GetLiteClientInfoRequestHeader = request.header()?;
     let topic = &header.parent_topic;
     let group = &header.group;
-    parent(broker, topic)?;
-    if with_bound_group(broker, group, |bound| bound.parent_topic != topic)? {
+    find_parent_topic(broker, topic)?;
+    let is_bound_to_other_topic =
+        with_bound_group(broker, group, |bound| bound.parent_topic != topic)?;
+    if is_bound_to_other_topic {
         let remark = format!("the group {group} is bound to another topic than {topic}");
         return Err(RequestError::new(response_code::INVALID_PARAMETER, remark));
     }
@@ -135,7 +138,8 @@ pub(crate) fn get_lite_client_info(
     })
 }
 
-/// GET_LITE_GROUP_INFO (200078). Reads timestamps of messages, so it may block.
+/// GET_LITE_GROUP_INFO (200078): a group's lag in the lite topic that the request names, or else in
+/// all of them. Reads timestamps of messages, so it may block.
 pub(crate) fn get_lite_group_info(
     broker: &Arc<BrokerState>,
     principal: &Principal,
@@ -143,16 +147,17 @@ pub(crate) fn get_lite_group_info(
 ) -> RequestHandlerResult {
     let header: GetLiteGroupInfoRequestHeader = request.header()?;
     let group = &header.group;
-    let name = header.lite_topic.as_ref().filter(|name| !name.is_empty());
+    let lite_topic_name = header.lite_topic.as_ref().filter(|name| !name.is_empty());
 
     let body = with_bound_group(broker, group, |bound| {
+        // The request does not name the parent topic, so the permission on it is checked only here.
         let parent = [inspect_resource(bound.parent_topic)];
         principal.check(
             request.code,
             || required_permissions(&parent),
             || names_of(&parent),
         )?;
-        let lag = match name {
+        let lag = match lite_topic_name {
             Some(name) => lag_in_one(broker, group, &bound, name),
             None => lag_in_all(
                 broker,
@@ -163,7 +168,7 @@ pub(crate) fn get_lite_group_info(
         Ok::<_, RequestError>(GetLiteGroupInfoResponseBody {
             group: group.clone(),
             parent_topic: bound.parent_topic.to_owned(),
-            lite_topic: name.cloned(),
+            lite_topic: lite_topic_name.cloned(),
             ..lag
         })
     })??;
@@ -194,17 +199,20 @@ fn lag_in_all(
 }
 
 /// Returns a group's offsets and lag in the lite topic `name`.
+///
+/// The lag is -1 if the lite topic does not exist, and 0 if the group does not consume it. The
+/// timestamp of the earliest unconsumed message is -1 if there is no such message.
 fn lag_in_one(
     broker: &BrokerState,
     group: &str,
     binding: &LiteGroupAttributes<'_>,
     name: &str,
 ) -> Result<GetLiteGroupInfoResponseBody, ReadError> {
-    let queue = lite::queue_name(binding.parent_topic, name);
-    let time_at = |offset| broker.store.store_time_at(&queue, 0, offset);
-    let info = broker.store.light_queue(&queue);
+    let queue_name = lite::queue_name(binding.parent_topic, name);
+    let time_at = |offset| broker.store.store_time_at(&queue_name, 0, offset);
+    let info = broker.store.light_queue(&queue_name);
     let first_unacked =
-        info.and_then(|info| first_unacknowledged(broker, group, binding, &queue, info));
+        info.and_then(|info| first_unacknowledged(broker, group, binding, &queue_name, info));
 
     let offsets = match info.zip(first_unacked) {
         Some((info, first_unacked)) => Some(OffsetWrapper {
@@ -245,7 +253,7 @@ fn is_parent(topic: &Topic) -> bool {
 }
 
 /// Finds a topic, and fails unless it is a parent of lite topics.
-fn parent(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, RequestError> {
+fn find_parent_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, RequestError> {
     let topic = topic_of(broker, name)?;
     if !is_parent(&topic) {
         let remark = format!("the topic {name} has no lite topics: its message.type is not LITE");

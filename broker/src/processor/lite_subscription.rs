@@ -31,8 +31,8 @@ pub(super) fn change_lite_subscriptions(
         return Err(RequestError::new(response_code::ILLEGAL_OPERATION, remark));
     }
 
-    // A broker group that forwards a change notifies its own clients of lost subscriptions, so its
-    // connection is not recorded.
+    // The connection is recorded in order to notify the client of lost subscriptions. A broker that
+    // forwards a change notifies its own clients, so record 0, which stands for no connection.
     let is_forwarded = request.ext(FORWARDED).is_some() && principal.may_be_forwarded();
     let connection = if is_forwarded { 0 } else { connection };
     for change in &changes {

@@ -74,8 +74,8 @@ impl RequestError {
         refuse_inline(self.into(), request, out);
     }
 
-    /// Writes the refusal of a send. Java's producers read these two fields for every response
-    /// code.
+    /// Writes this error as the response to a send. Java's producers read `MSG_REGION` and
+    /// `TRACE_ON` even from an error response.
     fn write_send(
         self,
         broker: &BrokerState,
@@ -116,8 +116,8 @@ pub struct RemotingConnectionState {
     principal: Option<Principal>,
     /// The response to a failed sign-in, while its request is deferred.
     delayed_refusal: Option<Box<RequestError>>,
-    /// Set after the first request if `enableNamespaceV2` is off, so that sends and pulls are not
-    /// searched for a namespace.
+    /// Set after the first request if `enableNamespaceV2` is off, so that later sends and pulls are
+    /// not searched for a namespace.
     skips_namespace: bool,
     quota_permits: ConnectionQuotaPermits,
     throttled_sends: ThrottledSends,
@@ -136,7 +136,10 @@ pub struct RequestDispatcher {
 }
 
 impl RequestDispatcher {
-    /// Authenticates the sender of a request.
+    /// Authenticates the sender of a request. Without access control, every sender is admitted as
+    /// an unrestricted principal.
+    ///
+    /// Also refuses a forwarded request that was meant for another broker group.
     #[inline]
     fn admit(
         &self,
@@ -149,6 +152,8 @@ impl RequestDispatcher {
         }
 
         let Some(authorizer) = &self.authorizer else {
+            // For a forwarded request, use the address of the original client instead of that of
+            // the forwarding broker.
             let address = match request.header.flag & FLAG_FORWARDED {
                 0 => connection.peer(),
                 _ => access::forwarded_address(&self.broker_context.state, request)
@@ -157,7 +162,8 @@ impl RequestDispatcher {
             return Ok(Principal::unrestricted(address));
         };
 
-        // The request is being retried after the delay for its failed sign-in.
+        // If this request has already failed to sign in and its delay is now over, refuse it with
+        // the saved error.
         if let Some(error) = local.delayed_refusal.take() {
             return Err(*error);
         }
@@ -187,7 +193,8 @@ impl RequestDispatcher {
             }
         }
 
-        // Only producers read the additional fields.
+        // The request may be a send, so use the format of a send's refusal. Other clients ignore
+        // its additional fields.
         error.write_send(&self.broker_context.state, request, out);
     }
 
@@ -210,7 +217,10 @@ impl RequestDispatcher {
 }
 
 impl RequestDispatcher {
-    /// Serves a request that is not queued after a throttled send.
+    /// Authenticates a request, applies its namespace, and then serves it locally, unless it has to
+    /// be forwarded to the master or held.
+    ///
+    /// The caller has checked that the request need not wait after a throttled send.
     fn serve(
         &self,
         connection: &Arc<Connection>,
@@ -225,6 +235,7 @@ impl RequestDispatcher {
         };
 
         // From here on, a request with a namespace is replaced by its copy with qualified names.
+        // The copy and its view are declared outside the `if`, because `request` borrows them.
         let qualified;
         let qualified_view;
         let mut request = &request;
@@ -256,6 +267,8 @@ impl RequestDispatcher {
             }
         }
 
+        // A leader that is handing over has already logged its final offsets and locks. Hold later
+        // changes for the next leader, because they would be lost otherwise.
         let is_commit_or_unlock = matches!(
             request.header.code,
             code::UPDATE_CONSUMER_OFFSET | code::UNLOCK_BATCH_MQ
@@ -267,7 +280,8 @@ impl RequestDispatcher {
         self.serve_locally(connection, principal, local, request, out);
     }
 
-    /// Passes an admitted request to the handler of its code.
+    /// Passes an admitted request to the handler of its code. The frequent requests are matched
+    /// here, and all others are looked up in the table of routes.
     #[inline]
     fn serve_locally(
         &self,
@@ -291,6 +305,7 @@ impl RequestDispatcher {
                     error.write(request, out);
                 }
             }
+            // The VIP port serves no pulls.
             code::PULL_MESSAGE | code::LITE_PULL_MESSAGE => {
                 RemotingCommand::not_supported(request.header.code)
                     .reply_to(request)
@@ -358,7 +373,7 @@ impl RemotingService for RequestDispatcher {
         if local.throttled_sends.is_idle() {
             self.serve(connection, local, request, out);
         } else {
-            ThrottledSends::queue_behind(self, connection, local, request, out);
+            ThrottledSends::queue_or_serve(self, connection, local, request, out);
         }
     }
 
@@ -408,7 +423,8 @@ fn is_send(request_code: i32) -> bool {
     )
 }
 
-/// Serves a decoded request in the way that its row in the table of routes specifies.
+/// Serves a decoded request in the way that its row in the table of routes specifies: on the
+/// connection's task, on a thread that may block, or on a task of its own.
 fn dispatch(
     context: &Arc<BrokerContext>,
     connection: &Arc<Connection>,
@@ -427,56 +443,60 @@ fn dispatch(
         return error.write(request, out);
     }
 
+    // How far the request's metadata changes must have got before it is answered. `None` means that
+    // the response does not wait.
     let ack_level = route.waits_for_durable_metadata.then(|| {
         if route.master_only {
             MetadataAckLevel::Durable(broker.log_end())
         } else {
-            // A heartbeat must not wait for a slave, and the next heartbeat recreates lost data.
+            // This is a heartbeat. It must not wait for a slave, and if the topics and groups that
+            // it has created are lost, the next heartbeat creates them again.
             MetadataAckLevel::Appended
         }
     });
 
-    let translate = namespace::response_translator(request);
+    let strip_namespace = namespace::response_translator(request);
     match route.handler {
         RequestCodeHandler::Inline(serve) => {
-            let response = translate(serve(broker, &command));
+            let response = strip_namespace(serve(broker, &command));
             let reply = reply_to(request, within_budget(&broker.node.memory, route, response));
             respond_after_metadata(broker, connection, request, reply, ack_level, out);
         }
         RequestCodeHandler::Client(serve) => {
-            let response = translate(serve(broker, connection, principal, &command));
+            let response = strip_namespace(serve(broker, connection, principal, &command));
             let reply = reply_to(request, response);
             respond_after_metadata(broker, connection, request, reply, ack_level, out);
         }
         RequestCodeHandler::Blocking(serve) => {
             let state = Arc::clone(broker);
             serve_blocking(broker, connection, route, request, command, out, move |r| {
-                translate(serve(&state, r))
+                strip_namespace(serve(&state, r))
             });
         }
         RequestCodeHandler::Authorizing(serve) => {
             let state = Arc::clone(broker);
             let principal = principal.clone();
             serve_blocking(broker, connection, route, request, command, out, move |r| {
-                translate(serve(&state, &principal, r))
+                strip_namespace(serve(&state, &principal, r))
             });
         }
         RequestCodeHandler::Subscribing(serve) => {
+            // Register the connection, so that the broker can send notifications over it.
             broker.clients.connections.insert(connection);
             let state = Arc::clone(broker);
             let principal = principal.clone();
             let id = connection.id();
             serve_blocking(broker, connection, route, request, command, out, move |r| {
-                translate(serve(&state, id, &principal, r))
+                strip_namespace(serve(&state, id, &principal, r))
             });
         }
         RequestCodeHandler::Commanding(serve) => {
             let context = Arc::clone(context);
             serve_blocking(broker, connection, route, request, command, out, move |r| {
-                translate(serve(&context, r))
+                strip_namespace(serve(&context, r))
             });
         }
-        RequestCodeHandler::Relay(handle) => {
+        RequestCodeHandler::Relay(serve_async) => {
             let Some(reservation) = reserve_memory(&broker.node.memory, route, request, &command)
             else {
                 return busy().write(request, out);
@@ -484,6 +504,8 @@ fn dispatch(
 
             let state = Arc::clone(broker);
             let client_connection = Arc::clone(connection);
+
+            // A reply may be forwarded to another master, which may require the signer's user.
             let principal = match command.code {
                 code::SEND_REPLY_MESSAGE | code::SEND_REPLY_MESSAGE_V2 => {
                     access::signer(broker, connection, principal, request)
@@ -494,7 +516,7 @@ fn dispatch(
 
             runtime::task::spawn(async move {
                 let _reservation = reservation;
-                let result = translate(handle(state, principal, command).await);
+                let result = strip_namespace(serve_async(state, principal, command).await);
                 client_connection.send(&reply_to(&correlation, result));
             });
         }
@@ -517,8 +539,10 @@ fn respond_inline(reply: &RemotingCommand, out: &mut BytesMut) {
     }
 }
 
-/// Sends a response. If `level` is set, a successful response waits until its metadata changes have
-/// reached that level and the name servers know them. All other responses are sent immediately.
+/// Sends a response, if necessary after the request's metadata changes have been published.
+///
+/// If `level` is set, a successful response waits until the changes have reached that level and the
+/// name servers know them. All other responses are sent immediately.
 fn respond_after_metadata(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -540,6 +564,7 @@ fn respond_after_metadata(
     let broker = Arc::clone(broker);
     let connection = Arc::clone(connection);
     runtime::task::spawn(async move {
+        // A failure to publish replaces the response only if the response promises durability.
         match broker.publish_metadata(level).await {
             Err(error) if must_be_durable => {
                 connection.send(&reply_to(&correlation, Err(error.into())))
@@ -549,7 +574,8 @@ fn respond_after_metadata(
     });
 }
 
-/// Serves a request on a thread that may block.
+/// Serves a request on a thread that may block. Responds with a "busy" error if there is no memory
+/// for the request, or if the thread pool does not accept it.
 fn serve_blocking(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -581,8 +607,11 @@ fn serve_blocking(
 }
 
 /// Reserves memory for a request that is not served on its connection's task. Returns `None` if
-/// there is no room. Such a request may wait for a long time, so it takes only the spare half of a
-/// pool.
+/// there is no room.
+///
+/// Such a request may wait for a long time, so it takes only the spare half of the request pool,
+/// and then of the overflow pool. Requests of administrators and other brokers may use all of the
+/// overflow pool.
 fn reserve_memory(
     memory: &MemoryBudget,
     route: &RequestDispatchEntry,

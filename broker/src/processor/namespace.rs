@@ -21,8 +21,9 @@ const MAX_HEADER_BYTES: usize = 1 << 20;
 /// Owns the parts of a request that were rewritten.
 pub(super) struct QualifiedRequest<'a> {
     origin: NamespacedRequest<'a>,
-    /// A frame without a body.
+    /// The rewritten header, encoded as a frame without a body.
     head: BytesMut,
+    /// The rewritten body, or `None` if the body is unchanged.
     body: Option<Vec<u8>>,
 }
 
@@ -56,8 +57,8 @@ pub(super) fn of_request(
     }
 }
 
-/// Rewrites a request to use the qualified names of its namespace. Returns `None` if the request is
-/// served unchanged.
+/// Rewrites a request to use the qualified names of its namespace. Returns `None` if the request
+/// has no namespace or this broker does not separate namespaces, so that it is served unchanged.
 #[cold]
 pub(super) fn qualify<'a>(
     context: &BrokerContext,
@@ -77,6 +78,8 @@ pub(super) fn qualify<'a>(
         )));
     }
 
+    // Rewrite the names in the ext fields and the body. An ambiguous retry topic is resolved first,
+    // from the original name, and then replaces the rewritten `topic` field.
     let mut command =
         RemotingCommand::from_view(&request.header, request.serialize_type, Bytes::new());
     let retry_topic = existing_retry_topic(context, &namespace, &command);

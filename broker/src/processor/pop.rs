@@ -42,10 +42,11 @@ use crate::authorization::{Authorized, Principal};
 use crate::pop::consume_request::ConsumeAuthorizationRequest;
 use crate::pop::leases::{self, InvisibleTimeChange, PoppedMessageId};
 use crate::pop::pop_request::{
-    self, PopOptions, handle, job, on_master, revive_queue_id, topic_of,
+    self, PopOptions, handle, on_master, revive_queue_id, topic_of, validate_common,
 };
 use crate::pop::{
-    self, EmptyPopReason, PopAttemptOutcome, PopResult, PoppedQueueBatch, ValidatedPopRequest,
+    self, EmptyPopReason, MessageWaitOutcome, PopAttemptOutcome, PopResult, PoppedQueueBatch,
+    ValidatedPopRequest,
 };
 
 /// Value of `initMode` for a group that begins at the last message.
@@ -61,8 +62,10 @@ const MAX_BITS: usize = 1 << 16;
 /// The memory limit for the messages that one BATCH_ACK_MESSAGE names: enough for about 100,000.
 const MAX_BATCH_ACK_BYTES: usize = 4 << 20;
 
-/// Serves POP_MESSAGE and POP_LITE_MESSAGE. If no message is in memory, a separate task waits for
-/// one or reads from disk.
+/// Serves POP_MESSAGE and POP_LITE_MESSAGE.
+///
+/// If messages are in memory, they are leased here, and the response waits until the lease is
+/// logged. Otherwise a separate task waits for messages or reads them from disk.
 pub(super) fn pop(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -71,7 +74,9 @@ pub(super) fn pop(
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
-    // A small response needs room in the budget only if others of its connection wait for the log.
+    // If the memory budget for responses is exhausted, pause a connection whose earlier responses
+    // still wait for the log. Any other connection may go on, because a small response needs no
+    // room in the budget.
     let has_waiting_responses = connection.in_flight() > 0 || !local.pending_acks.is_empty();
     if has_waiting_responses && broker.node.memory.responses.is_exhausted() {
         return connection.defer_request(BACKPRESSURE_PAUSE);
@@ -111,15 +116,17 @@ pub(super) fn pop(
                 .push(reply_context.pending(payload, durability));
         }
         PopAttemptOutcome::Refused(error) => error.write(request, out),
-        PopAttemptOutcome::Nothing if poll_time.is_zero() && broker.pop_leases.is_loaded() => {
+        PopAttemptOutcome::NoMessages if poll_time.is_zero() && broker.pop_leases.is_loaded() => {
+            // The consumer does not want to wait. This is final only if the leases are loaded,
+            // because no message can be popped before.
             empty_response(&job, response_code::POLLING_TIMEOUT)
                 .reply_to(request)
                 .encode(out);
         }
-        PopAttemptOutcome::Nothing
-        | PopAttemptOutcome::More
-        | PopAttemptOutcome::Disk(_)
-        | PopAttemptOutcome::Memory(_) => {
+        PopAttemptOutcome::NoMessages
+        | PopAttemptOutcome::TryAgain
+        | PopAttemptOutcome::NeedsDisk(_)
+        | PopAttemptOutcome::NeedsMemory(_) => {
             let broker = Arc::clone(broker);
             let connection = Arc::clone(connection);
             let deadline = reply_context.received_at + poll_time;
@@ -141,7 +148,8 @@ pub(super) fn pop(
     }
 }
 
-/// Completes a pop that has to wait for messages or read from disk, and sends its response.
+/// Completes a pop that has to wait for messages or read from disk, and sends its response. If the
+/// consumer has disconnected in the meantime, the popped messages are released instead.
 async fn wait_and_respond(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -151,7 +159,7 @@ async fn wait_and_respond(
     deadline: Instant,
 ) {
     let result = pop::pop(broker, &job, deadline, || connection.is_open()).await;
-    let code = match result {
+    let empty_response_code = match result {
         Ok(popped) if !connection.is_open() => {
             return pop::release_undelivered(broker, &job, &popped);
         }
@@ -171,11 +179,12 @@ async fn wait_and_respond(
             connection.send(&RemotingCommand::from(error).reply_to(&reply_context.correlation));
             return;
         }
-        Err(EmptyPopReason::Nothing) => response_code::POLLING_TIMEOUT,
-        Err(EmptyPopReason::TooMany) => response_code::POLLING_FULL,
+        Err(EmptyPopReason::NoMessages) => response_code::POLLING_TIMEOUT,
+        Err(EmptyPopReason::TooManyWaiting) => response_code::POLLING_FULL,
     };
 
-    connection.send(&empty_response(&job, code).reply_to(&reply_context.correlation));
+    connection
+        .send(&empty_response(&job, empty_response_code).reply_to(&reply_context.correlation));
 }
 
 /// Decodes the header of a pop. POP_LITE_MESSAGE is converted to an ordered pop, and its client id
@@ -220,6 +229,8 @@ fn validate_pop(
     };
     let request = principal.authorize(ConsumeAuthorizationRequest::new(code, group, topic))?;
 
+    // Reject a pop that was under way for so long that its consumer has probably stopped waiting.
+    // `born_time` is when the consumer sent it.
     let now = broker.node.clock.now_ms();
     let is_late = header.born_time > 0
         && header.born_time.saturating_add(header.poll_time) < now.saturating_sub(TOO_LATE_MS);
@@ -274,7 +285,8 @@ fn empty_response(job: &ValidatedPopRequest, code: i32) -> RemotingCommand {
     RemotingCommand::error(code, "NO_MESSAGE_IN_QUEUE").with_header(&header)
 }
 
-/// Appends a queue's entry to a semicolon-separated list in the response header.
+/// Appends a queue's entry to a semicolon-separated list in the response header. An entry has the
+/// form `<topic kind> <queue id> <value>`.
 fn push_entry(list: &mut String, queue: PopQueueId, value: std::fmt::Arguments<'_>) {
     if !list.is_empty() {
         list.push(';');
@@ -293,9 +305,9 @@ fn pop_response(
 ) -> Bytes {
     let header = pop_response_header(job, &popped);
 
-    let is_retry = |part: &PoppedQueueBatch| part.queue.topic_kind != PopSourceTopicKind::Topic;
+    let is_retry = |batch: &PoppedQueueBatch| batch.queue.topic_kind != PopSourceTopicKind::Topic;
     let record_bytes: Bytes = if popped.batches.iter().any(is_retry) {
-        under_original_topic(broker, job, &popped).into()
+        rewrite_retry_records(broker, job, &popped).into()
     } else {
         popped.records.freeze()
     };
@@ -310,43 +322,49 @@ fn pop_response(
         .with_body(body)
         .reply_to(reply)
         .to_frame();
+
+    // The frame stays accounted for until it is sent: by the pop's reservation, or else by a new
+    // charge.
     let charge = || broker.node.memory.responses.charge(frame.len());
     popped.memory.unwrap_or_else(charge).attach(frame)
 }
 
-/// Builds the response header, which lists the offsets and delivery counts of each batch.
+/// Builds the response header of a successful pop.
+///
+/// It has three lists with entries for each batch: the start offsets, the message offsets, and, for
+/// an ordered pop, the reconsume counts. A pop of lite topics has only the reconsume counts.
 #[inline]
 fn pop_response_header(job: &ValidatedPopRequest, popped: &PopResult) -> PopMessageResponseHeader {
     let is_lite = job.lite_client.is_some();
     let mut start_offsets = String::new();
     let mut message_offsets = String::new();
-    let mut counts = String::new();
+    let mut reconsume_counts = String::new();
 
-    for part in &popped.batches {
+    for popped_batch in &popped.batches {
         if is_lite {
-            push_lite_reconsume_times(&mut counts, part);
+            push_lite_reconsume_times(&mut reconsume_counts, popped_batch);
             continue;
         }
 
         push_entry(
             &mut start_offsets,
-            part.queue,
-            format_args!("{}", part.batch.start_offset),
+            popped_batch.queue,
+            format_args!("{}", popped_batch.batch.start_offset),
         );
 
         let mut offset_list = String::new();
-        for offset in &part.offsets {
+        for offset in &popped_batch.offsets {
             let comma = if offset_list.is_empty() { "" } else { "," };
             let _ = write!(offset_list, "{comma}{offset}");
         }
         push_entry(
             &mut message_offsets,
-            part.queue,
+            popped_batch.queue,
             format_args!("{offset_list}"),
         );
 
         if job.order_attempt_id.is_some() {
-            push_reconsume_times(&mut counts, part);
+            push_reconsume_times(&mut reconsume_counts, popped_batch);
         }
     }
 
@@ -357,62 +375,67 @@ fn pop_response_header(job: &ValidatedPopRequest, popped: &PopResult) -> PopMess
         rest_num: popped.rest_num,
         start_offset_info: (!is_lite).then_some(start_offsets),
         msg_offset_info: (!is_lite).then_some(message_offsets),
-        order_count_info: (!counts.is_empty()).then_some(counts),
+        order_count_info: (!reconsume_counts.is_empty()).then_some(reconsume_counts),
     }
 }
 
 /// Appends how many times each message of an ordered batch was delivered before.
 ///
-/// The consumer looks for the message's entry first, and then for the queue's. Early 5.0 clients
-/// apply the queue's entry to all messages, so it has the smallest count (upstream
-/// `ConsumerOrderInfoManager.update`).
-fn push_reconsume_times(counts: &mut String, part: &PoppedQueueBatch) {
-    let min_count = part.reconsume_times.iter().min().copied().unwrap_or(0);
-    push_entry(counts, part.queue, format_args!("{min_count}"));
-    let topic_kind = part.queue.topic_kind as u8;
-    for (offset, repeats) in part.offsets.iter().zip(&part.reconsume_times) {
+/// There is one entry for the queue and one for each message
+/// (`<topic kind> qo<queue id>%<offset> <count>`). A consumer looks for the message's entry first,
+/// and then for the queue's. Early 5.0 clients apply the queue's entry to all messages, so it has
+/// the smallest count (upstream `ConsumerOrderInfoManager.update`).
+fn push_reconsume_times(counts: &mut String, batch: &PoppedQueueBatch) {
+    let min_count = batch.reconsume_times.iter().min().copied().unwrap_or(0);
+    push_entry(counts, batch.queue, format_args!("{min_count}"));
+    let topic_kind = batch.queue.topic_kind as u8;
+    for (offset, repeats) in batch.offsets.iter().zip(&batch.reconsume_times) {
         let _ = write!(
             counts,
             ";{topic_kind} qo{}%{offset} {repeats}",
-            part.queue.id
+            batch.queue.id
         );
     }
 }
 
 /// Appends how many times each message of a lite topic was delivered before. There is exactly one
-/// entry for each message.
-fn push_lite_reconsume_times(counts: &mut String, part: &PoppedQueueBatch) {
-    for (index, offset) in part.offsets.iter().enumerate() {
+/// entry for each message: `0 qo0%<offset> <count>` for a redelivery, and just `0` otherwise.
+fn push_lite_reconsume_times(counts: &mut String, batch: &PoppedQueueBatch) {
+    for (index, offset) in batch.offsets.iter().enumerate() {
         let separator = if counts.is_empty() { "" } else { ";" };
-        let _ = match part.reconsume_times.get(index) {
+        let _ = match batch.reconsume_times.get(index) {
             Some(repeats @ 1..) => write!(counts, "{separator}0 qo0%{offset} {repeats}"),
             _ => write!(counts, "{separator}0"),
         };
     }
 }
 
-/// Returns the popped records, with those from retry topics rewritten. Consumers do not know the
-/// retry topics of pops, so they get these messages with the original topic and a complete receipt
-/// handle.
-fn under_original_topic(
+/// Returns the popped records, in which those from retry topics are rewritten.
+///
+/// Consumers do not know the retry topics of pops, so each such record gets the original topic. A
+/// consumer cannot derive the receipt handle of such a record, so the record also gets the complete
+/// handle in the property `POP_CK`.
+fn rewrite_retry_records(
     broker: &BrokerState,
     job: &ValidatedPopRequest,
     popped: &PopResult,
 ) -> Vec<u8> {
     let mut body = Vec::with_capacity(popped.records.len() + 1024);
-    for part in &popped.batches {
-        let bytes = &popped.records[part.record_byte_range.clone()];
-        if part.queue.topic_kind == PopSourceTopicKind::Topic {
+    for batch in &popped.batches {
+        let bytes = &popped.records[batch.record_byte_range.clone()];
+        if batch.queue.topic_kind == PopSourceTopicKind::Topic {
             body.extend_from_slice(bytes);
             continue;
         }
 
-        let mut rest = bytes;
+        // This batch comes from a retry topic. Keep the original bytes of each record, in case it
+        // cannot be rewritten.
+        let mut remaining_bytes = bytes;
         for record in records(bytes).map_while(Result::ok) {
-            let (original_bytes, following_bytes) = rest.split_at(record.size);
-            rest = following_bytes;
+            let (original_bytes, following_bytes) = remaining_bytes.split_at(record.size);
+            remaining_bytes = following_bytes;
 
-            let handle = handle(broker, job, part, record.queue_offset);
+            let handle = handle(broker, job, batch, record.queue_offset);
             let mut properties = record.properties.to_vec();
             let handle_text = handle.to_string();
             set_property(&mut properties, property::POP_CK, handle_text.as_bytes());
@@ -424,8 +447,8 @@ fn under_original_topic(
 
             let encoded = renamed.encode(&mut body);
             if let Err(error) = encoded {
-                // The consumer gets the message without a handle. It is redelivered when its lease
-                // expires.
+                // Send the record unchanged. The consumer gets the message without a handle, so the
+                // message is redelivered when its lease expires.
                 tracing::warn!(%error, "a retried message has no room for its handle");
                 body.extend_from_slice(original_bytes);
             }
@@ -450,15 +473,17 @@ enum LeaseRequest {
     Extend(LeaseOwner, PoppedMessageId, InvisibleTimeChange, i32),
 }
 
-/// Changes of leases that were not stored yet, and the responses that wait for that.
+/// Changes of leases that are not stored yet, and the responses that wait until they are.
 #[derive(Default)]
 pub(super) struct PendingPopLeaseChanges {
     writer: PopLeaseRecordEncoder,
     responses: Vec<(DeferredResponseContext, SendAckPayload)>,
 }
 
-/// Serves ACK_MESSAGE, BATCH_ACK_MESSAGE and CHANGE_MESSAGE_INVISIBLETIME. [`finish`] stores the
-/// changes.
+/// Serves ACK_MESSAGE, BATCH_ACK_MESSAGE and CHANGE_MESSAGE_INVISIBLETIME.
+///
+/// The leases are changed in memory, and the changes and responses are collected in `local`. At the
+/// end of the socket read, [`finish`] stores the changes and queues the responses.
 pub(super) fn change_leases(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -488,8 +513,8 @@ pub(super) fn change_leases(
         return;
     }
 
-    // The leases are still being loaded after a start or a master change, so a separate task waits
-    // for them.
+    // The leases are still being loaded after a start or a master change. A separate task waits for
+    // them, and then executes the request, stores its changes and responds.
     let weight = (request.frame_len + lease_request.heap_bytes()).max(MIN_REQUEST_WEIGHT);
     let Some(memory) = broker.node.memory.requests.try_reserve_spare(weight) else {
         return connection.defer_request(BACKPRESSURE_PAUSE);
@@ -499,7 +524,7 @@ pub(super) fn change_leases(
     let connection = Arc::clone(connection);
     runtime::task::spawn(async move {
         let _memory = memory;
-        leases::loaded(&broker).await;
+        leases::wait_until_loaded(&broker).await;
 
         let mut changes = PendingPopLeaseChanges::default();
         let payload =
@@ -519,7 +544,7 @@ pub(super) fn change_leases(
 fn lease_refusal(code: i32, error: RequestError) -> RemotingCommand {
     let response = RemotingCommand::from(error);
     match code {
-        // Java's client reads the fields before it looks at the code.
+        // Java's client reads the header fields even from an error response.
         request_code::CHANGE_MESSAGE_INVISIBLETIME => {
             response.with_header(&ChangeInvisibleTimeResponseHeader::default())
         }
@@ -552,8 +577,11 @@ pub(super) fn finish(
     }
 }
 
-/// Decodes and authorizes a request that changes leases, before it is forwarded. Apache's masters
-/// would serve it with the permissions of this broker.
+/// Decodes and authorizes a request that changes leases, before it is forwarded, because an Apache
+/// master would serve it with the permissions of this broker.
+///
+/// The error that this broker is not the master is expected here, and means that the request was
+/// authorized.
 pub(super) fn authorize_lease_change(
     broker: &BrokerState,
     principal: &Principal,
@@ -629,7 +657,8 @@ impl SingleLeaseFields {
         }
     }
 
-    /// Authorizes the request with this `code`, and checks that it names a valid message.
+    /// Authorizes the request with this `code`, checks that it names a valid message, and converts
+    /// it to a [`LeaseRequest`].
     #[inline]
     fn validate(
         self,
@@ -647,8 +676,9 @@ impl SingleLeaseFields {
             time_change,
         } = self;
 
-        // Permissions apply to the original topic, also for a message from a retry topic. An
-        // invalid handle is reported only after the other checks.
+        // Permissions apply to the original topic, even for a message from a retry topic. The
+        // handle says which kind of topic the message is from. If the handle is invalid, assume an
+        // ordinary topic for now, because that error is reported only after the other checks.
         let parsed_handle = receipt_handle.parse::<ReceiptHandle>();
         let topic_kind = parsed_handle
             .as_ref()
@@ -664,11 +694,16 @@ impl SingleLeaseFields {
         ))?;
         on_master(broker)?;
 
+        // For a message of a lite topic, only the parent topic is checked. Any other message must
+        // lie within its queue.
         let lite_topic = lite_topic.filter(|name| !name.is_empty());
         if lite_topic.is_some() {
             topic_of(broker, &topic)?;
         } else {
             let stored_topic = topic_kind.topic(&consumer.group, &consumer.topic);
+
+            // An acknowledgement may name the end offset of the queue, but a change of the
+            // invisible time must name an existing message.
             let min_distance_to_end = i64::from(time_change.is_some());
             check_queue_offset(broker, &stored_topic, queue_id, offset, min_distance_to_end)?;
         }
@@ -678,7 +713,8 @@ impl SingleLeaseFields {
             ))
         })?;
 
-        // A handle from another broker matches no lease here, even if its numbers do.
+        // A handle from another broker must not match a lease here, even if it has the same start
+        // offset and pop time. So replace its batch id with one that no lease has.
         let batch = if *handle.broker_name == *broker.node.name() {
             handle.batch
         } else {
@@ -736,7 +772,11 @@ fn check_queue_offset(
     Ok(())
 }
 
-/// Decodes and authorizes the body of BATCH_ACK_MESSAGE.
+/// Decodes and authorizes the body of BATCH_ACK_MESSAGE, and returns the acknowledged messages of
+/// each of its entries.
+///
+/// An entry names one popped batch, and has a bit set in base64. Bit `i`, counted from the lowest
+/// bit of the first byte, acknowledges the message at the batch's start offset plus `i`.
 fn read_batch_acks(
     principal: &Principal,
     body: &[u8],
@@ -769,7 +809,7 @@ fn read_batch_acks(
             start_offset: ack.start_offset,
             pop_time: ack.pop_time,
         };
-        let message = |index: usize| PoppedMessageId {
+        let message_at_bit = |index: usize| PoppedMessageId {
             queue,
             batch,
             offset: batch.start_offset.saturating_add(index as i64),
@@ -783,8 +823,9 @@ fn read_batch_acks(
         ))?;
 
         let set_bits = (0..bits.len().saturating_mul(8).min(MAX_BITS)).filter(is_set);
-        let messages: Vec<_> = set_bits.map(message).collect();
+        let messages: Vec<_> = set_bits.map(message_at_bit).collect();
 
+        // One bit expands to a whole message id, so limit the memory of the decoded request.
         total_bytes += size_of::<LeaseOwner>() + size_of_val(&*messages);
         if total_bytes > MAX_BATCH_ACK_BYTES {
             let remark = "too many acknowledgements in one request";
@@ -833,6 +874,8 @@ impl LeaseRequest {
                     writer,
                 );
 
+                // The consumer builds its new receipt handle from this header. If the lease no
+                // longer exists, it gets the current time as its pop time.
                 let now = || broker.node.clock.now_ms();
                 let header = ChangeInvisibleTimeResponseHeader {
                     pop_time: new_batch.map_or_else(now, |id| id.pop_time),
@@ -861,7 +904,7 @@ pub(crate) fn peek_message(
 
     let authorized =
         principal.authorize(ConsumeAuthorizationRequest::new(request.code, group, topic))?;
-    let mut job = job(broker, &config, &authorized, header.queue_id, None)?;
+    let mut job = validate_common(broker, &config, &authorized, header.queue_id, None)?;
     job.max_count = usize::try_from(header.max_msg_nums).unwrap_or(0);
 
     let (record_bytes, remaining_count) = pop::peek(broker, &job);
@@ -879,7 +922,9 @@ pub(crate) fn peek_message(
         .with_body(record_bytes.freeze()))
 }
 
-/// NOTIFICATION (200054): waits until a message is available for a group to pop.
+/// NOTIFICATION (200054): waits until a message is available for a group to pop, or until the poll
+/// time is over. The response says whether there is a message, and whether too many requests were
+/// waiting.
 pub(super) async fn notification(
     broker: Arc<BrokerState>,
     principal: Principal,
@@ -896,17 +941,16 @@ pub(super) async fn notification(
 
     let config = broker.node.config();
     let authorized = principal.authorize(ConsumeAuthorizationRequest::new(code, group, topic))?;
-    let mut job = job(&broker, &config, &authorized, header.queue_id, attempt_id)?;
+    let mut job = validate_common(&broker, &config, &authorized, header.queue_id, attempt_id)?;
     if let (Some(kind), Some(expression)) = (&header.exp_type, &header.exp) {
         pop_request::set_filter(&broker, &config, &mut job, (kind, expression))?;
     }
 
     let poll_time = Duration::from_millis(u64::try_from(header.poll_time).unwrap_or(0));
-    let (has_msg, polling_full) =
-        pop::wait_for_message(&broker, &job, poll_time.min(MAX_POLL)).await;
+    let outcome = pop::wait_for_message(&broker, &job, poll_time.min(MAX_POLL)).await;
     let response_header = NotificationResponseHeader {
-        has_msg,
-        polling_full,
+        has_msg: outcome == MessageWaitOutcome::Available,
+        polling_full: outcome == MessageWaitOutcome::TooManyWaiting,
     };
     Ok(RemotingCommand::response(response_code::SUCCESS).with_header(&response_header))
 }
@@ -923,7 +967,7 @@ pub(crate) fn polling_info(
 
     let waiting_count = broker
         .suspended_polls
-        .waiting_pops(group, topic, header.queue_id);
+        .waiting_pop_count(group, topic, header.queue_id);
     let response_header = PollingInfoResponseHeader {
         polling_num: i32::try_from(waiting_count).unwrap_or(i32::MAX),
     };

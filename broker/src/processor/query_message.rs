@@ -17,8 +17,10 @@ use crate::pull::tag_search::{MAX_UNITS, MessageQueryByTag};
 /// Ext field that marks a query by unique key.
 const UNIQUE_KEY_QUERY: &str = "_UNIQUE_KEY_QUERY";
 
-/// Finds the messages of a topic that have a key or a tag, newest first. The index stores only
-/// hashes, which may collide, so the client compares the real keys.
+/// QUERY_MESSAGE (12): finds the messages of a topic that have a key or a tag, newest first.
+///
+/// A key is looked up in the index, and a tag by scanning the topic's queues. Both compare only
+/// hashes, which may collide, so the client has to compare the real values.
 pub(crate) fn query_message(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -31,17 +33,18 @@ pub(crate) fn query_message(
     let max_count = max_result_count(broker, request)?;
     let topic = required("topic")?;
     let key = required("key")?;
-    let begin = request.number_or("beginTimestamp", 0)?;
-    let end = request.number_or("endTimestamp", i64::MAX)?;
+    let begin_ms = request.number_or("beginTimestamp", 0)?;
+    let end_ms = request.number_or("endTimestamp", i64::MAX)?;
     let end_phy_offset = page_end(broker, request.text_or_blank("lastKey"))?;
 
+    // With index type `T`, the field `key` holds a tag.
     let is_tag_query = request.text_or_blank("indexType") == "T" && !request.flag(UNIQUE_KEY_QUERY);
     let mut result = if is_tag_query {
         let search = MessageQueryByTag {
             topic,
             tag: key,
             max_count,
-            store_time_ms: begin..=end,
+            store_time_ms: begin_ms..=end_ms,
             end_phy_offset,
         };
         let records = search.run(&broker.store)?.ok_or_else(|| {
@@ -57,7 +60,7 @@ pub(crate) fn query_message(
     } else {
         broker
             .store
-            .query_below(topic, key, max_count, (begin, end), end_phy_offset)?
+            .query_below(topic, key, max_count, (begin_ms, end_ms), end_phy_offset)?
     };
 
     // The index may still have entries for the messages of a deleted topic.
@@ -111,9 +114,9 @@ fn query_response(result: &QueryMessageResult) -> RemotingCommand {
 
 /// Returns the log position below which the next page of results is searched.
 ///
-/// `last_key` ends with the unique key and the position of the last message that the client has.
-/// Tools send it to all brokers, but the position is valid in only one log. The other brokers have
-/// no next page and return 0.
+/// `last_key` is empty for the first page. Otherwise it ends with `@<unique key>@<position>` of the
+/// last message that the client has. Tools send it to all brokers, but the position is valid in
+/// only one log. The other brokers have no next page and return 0.
 fn page_end(broker: &BrokerState, last_key: &str) -> Result<u64, RequestError> {
     if last_key.is_empty() {
         return Ok(u64::MAX);

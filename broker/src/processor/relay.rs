@@ -36,8 +36,8 @@ pub(crate) async fn get_consumer_running_info(
     call_consumer(&broker, relayed).await
 }
 
-/// CONSUME_MESSAGE_DIRECTLY (309): the request names a message by its id, and the broker adds the
-/// message itself.
+/// CONSUME_MESSAGE_DIRECTLY (309): asks a consumer to consume one message. The request names the
+/// message by its id, and the broker reads it from the log and adds it to the relayed request.
 pub(crate) async fn consume_message_directly(
     broker: Arc<BrokerState>,
     principal: Principal,
@@ -62,12 +62,15 @@ pub(crate) async fn consume_message_directly(
     let members = broker.clients.consumers.group(&group);
     let consumer = members.and_then(|members| members.find(request.text_or_blank("clientId")));
 
+    // Read the message with the sender's permissions. The result is `None` if there is no message
+    // at this offset.
     let read_task = runtime::task::spawn_blocking(move || {
         let Some(record) = principal.read_message(&state, permission, Some(&group), offset)? else {
             return Ok(None);
         };
 
-        // The consumer's user needs the same permission.
+        // The consumer will see the message, so its user needs the same permission. Read the
+        // message again as that user, only for the check.
         if let Some((authorizer, consumer)) = Authorizer::of(&state).zip(consumer) {
             Principal::of_client(Some(&authorizer), &consumer).read_message(
                 &state,
@@ -101,7 +104,9 @@ fn with_fields(request: &RemotingCommand, names: &[&str]) -> RemotingCommand {
     }
 }
 
-/// Sends `request` to the consumer that it names, and returns the consumer's response.
+/// Sends `request` to the consumer that it names in `consumerGroup` and `clientId`, and returns the
+/// consumer's response. Fails if the consumer uses gRPC, is offline or too old, or does not respond
+/// in time.
 async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> RequestHandlerResult {
     let group = request.text("consumerGroup")?;
     let client_id = request.text_or_blank("clientId");
@@ -153,8 +158,9 @@ async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> Reques
     }
 }
 
-/// INVOKE_BROKER_TO_GET_CONSUMER_STATUS (223): asks every member of the group, or only the one in
-/// `clientAddr`.
+/// INVOKE_BROKER_TO_GET_CONSUMER_STATUS (223): asks the members of a group for their offsets in a
+/// topic. If `clientAddr` is set, only the member with that client id is asked. Members that do not
+/// respond are omitted.
 pub(crate) async fn get_consumer_status(
     broker: Arc<BrokerState>,
     request: RemotingCommand,
@@ -203,7 +209,6 @@ pub(crate) async fn get_consumer_status(
     }
 
     let mut status = GetConsumerStatusBody::default();
-
     for (client_id, call) in calls {
         if let Ok(Some(response)) = call.await {
             status

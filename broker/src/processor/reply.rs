@@ -33,14 +33,15 @@ use crate::send::quotas::SendThrottleMode;
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// A producer that has just started sends its first heartbeat within this time, so a reply waits
 /// this long for an unknown producer. Upstream rejects a reply that arrives before the heartbeat.
-const HEARTBEAT_WITHIN: Duration = Duration::from_secs(2);
+const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The start of upstream's remark for a reply that was not pushed. Clients log it.
 const PUSH_FAILED: &str = "push reply message";
 /// The end of upstream's remark if the producer is unknown.
 const NOT_FOUND: &str = " not found.";
 
-/// SEND_REPLY_MESSAGE (324, 325).
+/// SEND_REPLY_MESSAGE (324, 325): pushes a consumer's reply to the producer that waits for it. With
+/// `storeReplyMessageEnable`, the reply is also stored in its topic.
 pub(crate) async fn send_reply_message(
     broker: Arc<BrokerState>,
     principal: Principal,
@@ -79,14 +80,16 @@ pub(crate) async fn send_reply_message(
     )
     .await;
 
+    // The message id stays "0" unless the reply is stored here.
     let mut response_header = SendMessageResponseHeader {
         msg_id: "0".to_owned(),
         queue_id: header.queue_id,
         ..SendMessageResponseHeader::default()
     };
-    // The master that forwards a reply stores it and charges it to the quotas.
-    let is_stored_by_sender = is_forwarded && principal.may_be_forwarded();
-    if broker.node.config().store_reply_message_enable && !is_stored_by_sender {
+    // If another master has forwarded the reply, that master stores it and charges it to the
+    // quotas.
+    let is_stored_by_forwarder = is_forwarded && principal.may_be_forwarded();
+    if broker.node.config().store_reply_message_enable && !is_stored_by_forwarder {
         let state = Arc::clone(&broker);
         let store_task =
             runtime::task::spawn_blocking(move || store(&state, &principal, &header, &request));
@@ -133,6 +136,10 @@ fn read_header(request: &RemotingCommand) -> Result<SendMessageRequestHeader, Re
 
 /// Delivers the reply to the requesting producer, whether it is connected to this master or
 /// another.
+///
+/// If no master knows the producer, this retries for [`FIRST_HEARTBEAT_TIMEOUT`], because the
+/// producer may have just started. A forwarded reply is tried only once and only here, because the
+/// master that forwarded it does the searching and retrying.
 async fn deliver(
     broker: &BrokerState,
     principal: &Principal,
@@ -142,7 +149,7 @@ async fn deliver(
     is_forwarded: bool,
 ) -> Result<(), RequestError> {
     let sender_address = principal.address();
-    let deadline = Instant::now() + HEARTBEAT_WITHIN;
+    let deadline = Instant::now() + FIRST_HEARTBEAT_TIMEOUT;
     loop {
         let clients = &broker.clients;
         let connection_id = clients.producers.connection_of_client(client_id);
@@ -171,7 +178,8 @@ async fn deliver(
     }
 }
 
-/// Pushes the reply to a producer that is connected to this broker.
+/// Pushes the reply to a producer that is connected to this broker, and waits for its response.
+/// `sender_address` is the address of the consumer that has replied.
 async fn push(
     broker: &BrokerState,
     connection: &Connection,
@@ -228,8 +236,8 @@ enum ForwardOutcome {
 }
 
 impl ForwardOutcome {
-    /// An unknown producer and a failed push differ only in the remark (upstream
-    /// `ReplyMessageProcessor.pushReplyMessage`).
+    /// Classifies a master's response. An unknown producer and a failed push have the same response
+    /// code, and differ only in the remark (upstream `ReplyMessageProcessor.pushReplyMessage`).
     fn decode(response: RemotingCommand) -> Self {
         if response.is_success() {
             return Self::Pushed;
@@ -280,7 +288,8 @@ async fn forward(
 
 /// Stores the reply in its topic. A failure here does not affect the push to the producer. Blocks.
 ///
-/// Returns the message id, the queue offset, and how long a quota delays the response.
+/// Returns the message id, the queue offset, and how long a quota delays the response. Returns
+/// `None` if the reply was not stored, or not written to the log in time.
 fn store(
     broker: &Arc<BrokerState>,
     principal: &Principal,
@@ -323,6 +332,7 @@ fn store(
         .inspect_err(|why| tracing::debug!(topic = reply.topic, ?why, "a reply was not stored"))
         .ok()?;
 
+    // Start writing the log, and wait until it contains the reply.
     broker.store.drive();
     let id = MessageId {
         host: broker.node.store_host(),

@@ -23,14 +23,16 @@ use crate::pull;
 /// First client version that supports a reset (V3_0_7_SNAPSHOT).
 pub(super) const VERSION_WITH_RESET: i32 = 28;
 
-/// Looks up offsets by time, so it may block.
+/// INVOKE_BROKER_TO_RESET_OFFSET (222): resets a group's offsets in a topic, on the broker or
+/// through the group's members, and returns the new offsets. Looks up offsets by time, so it may
+/// block.
 pub(crate) fn reset_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let topic_name = request.text("topic")?;
     let group = request.text("group")?;
-    // A reset to a given offset needs no time.
+    // The timestamp is optional, because a reset on the broker may name an offset instead.
     let timestamp: Option<i64> = request.optional_number("timestamp")?;
     tracing::info!(topic = topic_name, group, timestamp, "reset offsets");
 
@@ -44,10 +46,17 @@ pub(crate) fn reset_offset(
     let targets = if broker.node.config().use_server_side_reset_offset {
         reset_on_server(broker, request, &topic, group, timestamp)?
     } else {
-        reset_through_clients(broker, request, &topic, group, required(timestamp)?)?
+        reset_through_clients(
+            broker,
+            request,
+            &topic,
+            group,
+            require_timestamp(timestamp)?,
+        )?
     };
 
-    // The new offsets refer to this log, so they need no correction for forks.
+    // The new offsets were taken from this log, so they cannot refer to lost messages. Keep the
+    // group from being rewound to a fork of the log.
     for (queue, _) in targets.iter() {
         broker
             .state_log
@@ -67,7 +76,7 @@ pub(crate) fn reset_offset(
 
 type ResetOffsetTable = MessageQueueMap<i64>;
 
-fn required(timestamp: Option<i64>) -> Result<i64, CustomHeaderError> {
+fn require_timestamp(timestamp: Option<i64>) -> Result<i64, CustomHeaderError> {
     timestamp.ok_or_else(|| CustomHeaderError::missing("timestamp"))
 }
 
@@ -95,7 +104,9 @@ fn reset_on_server(
         return Err(RequestError::system_error("No queues to reset."));
     }
 
-    leases::wait_loaded(broker)?;
+    leases::block_until_loaded(broker)?;
+
+    // Record the new offsets for the next pull of each queue, and reset the leases for pops.
     let log_result = broker.change_state(|| {
         let offsets = &broker.metadata.offsets;
         for (queue, target) in targets.iter() {
@@ -114,6 +125,10 @@ fn reset_on_server(
 }
 
 /// Returns the new offset of the queue that the request names, or of all queues if it names none.
+///
+/// For a single queue, the request may give the offset itself. Otherwise the offset is looked up by
+/// `timestamp`, which is then required. A negative `queueId` or `offset` means that the field is
+/// absent.
 fn requested_offsets(
     broker: &BrokerState,
     request: &RemotingCommand,
@@ -126,7 +141,7 @@ fn requested_offsets(
 
     if queue_id < 0 {
         for id in 0..topic.config.read_queue_nums {
-            let target = offset_by_time(broker, topic.name(), id, required(timestamp)?)?;
+            let target = offset_by_time(broker, topic.name(), id, require_timestamp(timestamp)?)?;
             targets.insert(queue(broker, topic, id), target);
         }
         return Ok(targets);
@@ -148,13 +163,21 @@ fn requested_offsets(
         }
         offset
     } else {
-        offset_by_time(broker, topic.name(), queue_id, required(timestamp)?)?
+        offset_by_time(
+            broker,
+            topic.name(),
+            queue_id,
+            require_timestamp(timestamp)?,
+        )?
     };
     targets.insert(queue(broker, topic, queue_id), target);
     Ok(targets)
 }
 
 /// Tells a group's members to reset their offsets, as 4.9 does. Returns the new offsets.
+///
+/// The members commit the new offsets themselves. So this fails unless the group has an offset for
+/// each queue, is online, and all its members support the request.
 fn reset_through_clients(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,

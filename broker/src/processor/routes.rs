@@ -1,6 +1,6 @@
 //! The table of administrative requests: which function serves a request, on which thread, and
-//! under which conditions. Sends and pulls are not in this table; `RequestDispatcher::request`
-//! matches them first.
+//! under which conditions. Sends, pulls and pops are not in this table, because
+//! `RequestDispatcher::serve_locally` matches them first.
 //!
 //! A new request needs a row here and a function in the file of its subject.
 
@@ -63,8 +63,8 @@ pub(super) struct RequestDispatchEntry {
     code: i32,
     pub(super) handler: RequestCodeHandler,
     pub(super) master_only: bool,
-    /// When a member that is not the master forwards the request, in a group that elects its
-    /// master.
+    /// The policy by which a member that is not the master forwards the request, in a group that
+    /// elects its master. `None` if the request is always served locally.
     pub(super) forward: Option<ForwardPolicy>,
     /// Whether a successful response promises that a topic or group exists or is deleted. Such a
     /// response waits until the change is on disk, or committed by a dledger group, and until the
@@ -171,8 +171,9 @@ impl RequestDispatchEntry {
         BY_CODE.get(&code).copied()
     }
 
-    /// Rejects a `master_only` request on any other broker. On a slave, the next copy of the
-    /// master's metadata would overwrite the change. The error names the master.
+    /// Rejects a `master_only` request unless this broker is the master. On a slave, the next copy
+    /// of the master's metadata would overwrite the change, so the error names the master's
+    /// address.
     pub(super) fn check(&self, broker: &BrokerState) -> Result<(), RequestError> {
         let role = broker.node.role.current();
         if !self.master_only {
@@ -200,7 +201,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::blocking(code::QUERY_MESSAGE, query_message::query_message)
         .needs(RequiredPermission::topic(A::SUB.or(A::GET))),
     RequestDispatchEntry::authorizing(code::VIEW_MESSAGE_BY_ID, query_message::view_message_by_id)
-        .needs(RequiredPermission::topic(A::GET).if_named()),
+        .needs(RequiredPermission::topic(A::GET).names_optional()),
     RequestDispatchEntry::authorizing(
         code::CONSUMER_SEND_MSG_BACK,
         send_back::consumer_send_msg_back,
@@ -216,7 +217,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
         .wait_for_metadata()
         .needs(RequiredPermission::TYPED),
     RequestDispatchEntry::client(code::UNREGISTER_CLIENT, client_manage::unregister_client)
-        .needs(RequiredPermission::group(A::SUB).if_named()),
+        .needs(RequiredPermission::group(A::SUB).names_optional()),
     RequestDispatchEntry::inline(
         code::CHECK_CLIENT_CONFIG,
         client_manage::check_client_config,
@@ -308,7 +309,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
         code::GET_SYSTEM_TOPIC_LIST_FROM_BROKER,
         topics::get_system_topic_list,
     )
-    .needs(RequiredPermission::cluster(A::GET).for_users()),
+    .needs(RequiredPermission::cluster(A::GET).skip_for_plain_acl()),
     RequestDispatchEntry::blocking(code::GET_TOPIC_STATS_INFO, topics::get_topic_stats_info)
         .needs(RequiredPermission::topic(A::GET)),
     RequestDispatchEntry::blocking(code::CLEAN_UNUSED_TOPIC, maintenance::clean_unused_topic)
@@ -376,7 +377,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
     )
     .needs(RequiredPermission::cluster(A::GET)),
     RequestDispatchEntry::authorizing(code::GET_CONSUME_STATS, consumption::get_consume_stats)
-        .needs(RequiredPermission::both(A::GET).if_named()),
+        .needs(RequiredPermission::both(A::GET).names_optional()),
     RequestDispatchEntry::blocking(
         code::GET_BROKER_CONSUME_STATS,
         consumption::get_broker_consume_stats,
@@ -446,12 +447,12 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::relay(code::CONSUME_MESSAGE_DIRECTLY, |b, from, r| {
         Box::pin(relay::consume_message_directly(b, from, r))
     })
-    .needs(RequiredPermission::both(A::SUB).if_named()),
+    .needs(RequiredPermission::both(A::SUB).names_optional()),
     RequestDispatchEntry::commanding(
         code::GET_BROKER_RUNTIME_INFO,
         runtime_info::get_broker_runtime_info,
     )
-    .needs(RequiredPermission::cluster(A::GET).for_users()),
+    .needs(RequiredPermission::cluster(A::GET).skip_for_plain_acl()),
     RequestDispatchEntry::inline(code::GET_ORDER_QUEUES, topics::get_order_queues)
         .on_master()
         .needs(RequiredPermission::BROKER),
@@ -470,15 +471,15 @@ const ROUTES: &[RequestDispatchEntry] = &[
     )
     .needs(RequiredPermission::cluster(A::GET)),
     RequestDispatchEntry::inline(code::GET_BROKER_CONFIG, config::get_broker_config)
-        .needs(RequiredPermission::cluster(A::GET).for_users()),
+        .needs(RequiredPermission::cluster(A::GET).skip_for_plain_acl()),
     RequestDispatchEntry::authorizing(code::UPDATE_BROKER_CONFIG, config::update_broker_config)
         .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
     RequestDispatchEntry::inline(code::FAILOVER_STATUS, slave_sync::get_failover_status)
-        .needs(RequiredPermission::cluster(A::GET).for_users()),
+        .needs(RequiredPermission::cluster(A::GET).skip_for_plain_acl()),
     RequestDispatchEntry::inline(code::GET_BROKER_EPOCH_CACHE, slave_sync::get_epoch_cache)
-        .needs(RequiredPermission::cluster(A::GET).for_users()),
+        .needs(RequiredPermission::cluster(A::GET).skip_for_plain_acl()),
     RequestDispatchEntry::inline(code::GET_BROKER_HA_STATUS, slave_sync::get_broker_ha_status)
-        .needs(RequiredPermission::cluster(A::GET).for_users()),
+        .needs(RequiredPermission::cluster(A::GET).skip_for_plain_acl()),
     RequestDispatchEntry::blocking(
         code::CLEAN_EXPIRED_CONSUMEQUEUE,
         maintenance::clean_expired_consume_queue,
@@ -524,7 +525,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::inline(code::SET_COMMITLOG_READ_MODE, cold_data::set_read_mode)
         .needs(RequiredPermission::cluster(A::UPDATE)),
     RequestDispatchEntry::commanding(code::DLEDGER_STATUS, dledger::get_status)
-        .needs(RequiredPermission::cluster(A::GET).for_users()),
+        .needs(RequiredPermission::cluster(A::GET).skip_for_plain_acl()),
     RequestDispatchEntry::commanding(
         code::DLEDGER_TRANSFER_LEADERSHIP,
         dledger::transfer_leadership,
@@ -662,13 +663,14 @@ pub(super) fn needs(request_code: i32) -> RequiredPermission {
 
 /// Whether other brokers or administrators send this request, and producers and consumers do not.
 pub(crate) fn is_server_request(request_code: i32) -> bool {
-    // A slave that copies metadata begins with the topics.
+    // GET_ALL_TOPIC_CONFIG is included because it is the first request of a slave that copies
+    // metadata.
     request_code == code::GET_ALL_TOPIC_CONFIG
         || RequestDispatchEntry::of(request_code)
             .is_some_and(|route| route.may_use_reserve() || route.permission.needs_super_user())
 }
 
-/// The codes that `RequestDispatcher::request` serves without a row here.
+/// The codes that `RequestDispatcher::serve_locally` serves without a row in the table of routes.
 pub const SERVED_DIRECTLY: [i32; 11] = [
     code::SEND_MESSAGE,
     code::SEND_MESSAGE_V2,
@@ -1215,8 +1217,8 @@ mod tests {
         code::QUERY_MESSAGE,
     ];
 
-    /// The requests that `Sub` allows although no stock consumer needs them. They show or deliver
-    /// only messages that the user may consume.
+    /// The requests that `Sub` allows although no stock consumer needs them. They reveal only
+    /// messages that the user may consume.
     const ALSO_ALLOWED_TO_CONSUMERS: &[i32] = &[
         code::PEEK_MESSAGE,
         code::CONSUME_MESSAGE_DIRECTLY,
@@ -1306,7 +1308,7 @@ mod tests {
             expect("consumer", request, "%RETRY%own", "own", true).await;
         }
 
-        // No permission allows consuming the topics that all others share.
+        // No permission allows consuming the system topics that hold the messages of other topics.
         for &request in POSITION_QUERIES {
             expect("consumer", request, "%RETRY%other", "own", false).await;
             expect("reader", request, SCHEDULE_TOPIC, "own", false).await;

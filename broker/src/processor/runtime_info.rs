@@ -57,7 +57,7 @@ pub(crate) fn get_broker_runtime_info(
     _request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let report = serde_json::json!(health::report(context)).to_string();
-    let table = table(context);
+    let table = collect_statistics(context);
     Ok(ok_json(&KVTable { table })?.with_ext(HEALTH_REPORT_FIELD, report))
 }
 
@@ -72,7 +72,7 @@ impl RuntimeTable {
 }
 
 /// Collects all statistics.
-fn table(context: &BrokerContext) -> BTreeMap<String, String> {
+fn collect_statistics(context: &BrokerContext) -> BTreeMap<String, String> {
     let broker = &context.state;
     let store_stats = broker.store.stats();
     let mut table = RuntimeTable::default();
@@ -95,6 +95,7 @@ fn table(context: &BrokerContext) -> BTreeMap<String, String> {
     add_traffic(&mut table, broker);
     add_storage(&mut table, broker, &store_stats);
 
+    // For each delay level, the offset up to which it is delivered and the end of its queue.
     for (level, delivered_offset, max_offset) in broker.schedule.progress() {
         table.put(
             &format!("scheduleMessageOffset_{level}"),
@@ -117,7 +118,7 @@ fn add_broker_status(table: &mut RuntimeTable, context: &BrokerContext) {
     table.put("brokerVersion", VERSION);
     table.put("brokerVersionDesc", VERSION_DESC);
 
-    // Our own keys.
+    // `podName` and `rocketClusterVersion` are our own keys.
     if let Some(pod) = broker_core::node::settings::own_pod() {
         table.put("podName", pod);
     }
@@ -126,17 +127,20 @@ fn add_broker_status(table: &mut RuntimeTable, context: &BrokerContext) {
     let is_active = broker.node.is_master() || broker.acting_master.is_acting();
     table.put("brokerActive", is_active);
 
-    // Our own key: the text of `/readyz`, for tools that cannot reach the HTTP port.
+    // `notReady` is our own key. It has the text of `/readyz`, for tools that cannot reach the HTTP
+    // port.
     if let Err(reason) = context.ready() {
         table.put("notReady", reason);
     }
+
     if let Some(group) = context.dledger.get() {
         for (key, text) in group.runtime_rows() {
             table.put(key, text);
         }
     }
 
-    // Our own key. The offsets of the half topic give only an upper bound.
+    // `openTransactions` is our own key. Tools cannot compute it, because the offsets of the half
+    // topic give only an upper bound.
     let half_end = broker.store.max_offset(TRANS_HALF_TOPIC, 0);
     table.put("openTransactions", broker.half_messages.count(half_end));
 }
@@ -177,6 +181,8 @@ fn add_traffic(table: &mut RuntimeTable, broker: &BrokerState) {
     );
     table.put("getMessageEntireTimeMax", stats.get_time_max_ms());
 
+    // The totals at the last two midnights and now, from which tools compute the traffic of
+    // yesterday and today.
     let totals = stats.midnight_totals();
     table.put(
         "msgPutTotalYesterdayMorning",
@@ -215,6 +221,8 @@ fn add_storage(table: &mut RuntimeTable, broker: &BrokerState, store_stats: &Sto
 
     let min_offset = broker.store.min_phy_offset();
     let max_offset = broker.store.confirm_offset();
+
+    // An empty log is reported with the minimum offset -1.
     if max_offset == 0 {
         table.put("commitLogMinOffset", "-1");
     } else {
@@ -222,7 +230,8 @@ fn add_storage(table: &mut RuntimeTable, broker: &BrokerState, store_stats: &Sto
     }
     table.put("commitLogMaxOffset", max_offset);
 
-    // If the disk fails, omit only this key, because that is when the other statistics matter most.
+    // If the log cannot be read, omit this key instead of failing, because the other statistics
+    // matter most when the disk is failing.
     if let Ok(time) = broker.store.earliest_message_time() {
         table.put("earliestMessageTimeStamp", time);
     }

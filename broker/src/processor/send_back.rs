@@ -64,7 +64,9 @@ pub(super) enum RefusalPolicy {
 impl RefusalPolicy {
     pub(super) fn of(request: &RemotingRequestView<'_>) -> Self {
         let header = &request.header;
-        // A broker that has forwarded the request applies the policy itself.
+        // The policy applies only to a valid send-back that comes directly from a consumer. A
+        // broker that has forwarded the request needs every response, and applies the policy
+        // itself.
         let is_from_consumer = header.code == request_code::CONSUMER_SEND_MSG_BACK
             && header.flag & FLAG_FORWARDED == 0
             && parse(&request.to_command()).is_ok();
@@ -78,9 +80,9 @@ impl RefusalPolicy {
 
     /// Like [`Self::of`], for a request whose connection is known.
     ///
-    /// Java's client checks the response, and closes its connection after a timeout
-    /// (`NettyRemotingClient.invokeSync`). If that connection is a member of the consumer group,
-    /// the consumer would leave the group and stop consuming. So such a connection gets all
+    /// Java's client does check the response code, but closes its connection if there is no
+    /// response (`NettyRemotingClient.invokeSync`). If that connection is a member of the consumer
+    /// group, the consumer would leave the group and stop consuming. So such a connection gets all
     /// refusals.
     pub(super) fn of_connection(
         broker: &BrokerState,

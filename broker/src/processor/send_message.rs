@@ -30,7 +30,11 @@ use crate::send::quotas::SendNotAppendedReason;
 /// First client version whose `maxReconsumeTimes` is used (V3_4_9).
 const VERSION_MAX_RECONSUME_TIMES: i32 = 121;
 
-/// Checks one message and appends it. [`finish`] sends its response.
+/// Checks the message or batch of one send request, and appends it to the log. [`finish`] sends the
+/// response later.
+///
+/// A send that exceeds a quota, or arrives during a master election, is deferred. Any other refusal
+/// is written to `out` immediately.
 pub(super) fn send(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -42,7 +46,7 @@ pub(super) fn send(
     // `config` and `topics` are taken out of `local` and put back below. Cloning the `Arc`s would
     // change their reference counts for each message.
     let config = local.config.take().unwrap_or_else(|| broker.node.config());
-    let table = local
+    let topic_table = local
         .topics
         .take()
         .unwrap_or_else(|| broker.metadata.topics.snapshot());
@@ -51,15 +55,17 @@ pub(super) fn send(
     let appender = MessageAppender {
         broker,
         config: &config,
-        topics: &table,
+        topics: &topic_table,
     };
 
+    // A send to a static topic names a logical queue. The message is stored in the physical queue,
+    // but the response must name the logical one.
     let mut logical_queue = None;
     let result = SendHeader::parse(&request.header)
         .map_err(|error| SendNotAppendedReason::Refused(RequestError::from(error)))
         .and_then(|mut header| {
-            if table.has_static_topics() {
-                logical_queue = translate_send(&table, request, &mut header)?;
+            if topic_table.has_static_topics() {
+                logical_queue = translate_send(&topic_table, request, &mut header)?;
             }
             let send_request = principal.authorize(ProducerSendRequest {
                 request_code: request.header.code,
@@ -84,14 +90,16 @@ pub(super) fn send(
                 queue_ack(local, request, stored, epoch);
             }
         }
-        // The cached configuration and topics are dropped, because they may change during the wait.
+        // A quota makes the send wait. Return without putting the configuration and topics back,
+        // because they may change during the wait.
         Err(SendNotAppendedReason::Deferred(delay)) => {
             return local
                 .throttled_sends
                 .defer(broker, connection, request, delay);
         }
         Err(SendNotAppendedReason::Refused(refusal)) => {
-            // During a master election, hold the request instead of rejecting it.
+            // During a master election, hold the request instead of refusing it, unless this broker
+            // is shutting down without a successor.
             if refusal.is_not_master
                 && broker.node.elects_master()
                 && !broker.clients.forwarding.is_last_master()
@@ -108,11 +116,12 @@ pub(super) fn send(
     local.config = Some(config);
     // If this call created a topic, the next request must take a new snapshot, which contains it.
     if !has_created_topic {
-        local.topics = Some(table);
+        local.topics = Some(topic_table);
     }
 }
 
 /// Queues the response to a stored message until the message is as durable as its level requires.
+/// If the name servers do not know the topic yet, the response also waits for its registration.
 fn queue_ack(
     local: &mut RemotingConnectionState,
     request: &RemotingRequestView<'_>,
@@ -122,7 +131,8 @@ fn queue_ack(
     let appended = stored.appended;
     let payload = match stored.handle {
         Some(ProducerHandle::Transaction(id)) => SendAckPayload::HalfMessage(id),
-        Some(ProducerHandle::Recall(handle)) => SendAckPayload::Waiting(handle),
+        Some(ProducerHandle::Recall(handle)) => SendAckPayload::TimerMessage(handle),
+        // The response to a batch also needs the positions of the messages after the first.
         None if appended.records.len() > 1 => {
             SendAckPayload::Batch(appended.records[1..].iter().map(|r| r.phy_offset).collect())
         }
@@ -156,7 +166,8 @@ fn queue_ack(
     }
 }
 
-/// Passes the responses of one socket read to the group commit.
+/// Passes the responses of one socket read to the group commit, after storing the lease changes of
+/// that read. Responses that wait for the registration of a new topic get their own tasks.
 pub(super) fn finish(
     context: &BrokerContext,
     connection: &Arc<Connection>,
@@ -185,8 +196,9 @@ pub(super) fn finish(
         .enqueue(connection, &mut local.pending_acks);
 }
 
-/// Sends the response of a message whose topic was just created. Other requests of the connection
-/// need not wait for it.
+/// Sends the response to a message whose topic was just created, once the topic is logged and
+/// registered with the name servers. A separate task does this, so that the connection's other
+/// requests need not wait.
 fn respond_when_registered(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -197,13 +209,15 @@ fn respond_when_registered(
     let broker = Arc::clone(broker);
     let connection = Arc::clone(connection);
     runtime::task::spawn(async move {
+        // The response must also wait for the topic's record in the log. If the topic could not be
+        // logged, tell the producer that the message may be lost in a crash.
         match wait_for_new_topic(&broker, &topic).await {
             Some(topic_end) => response.end_phy_offset = response.end_phy_offset.max(topic_end),
             None => response.response_code = response_code::FLUSH_DISK_TIMEOUT,
         }
 
-        // If the log is already far enough, respond here. Otherwise the table of pending
-        // acknowledgements keeps the response.
+        // If the log has already reached `level`, `wait` returns the response, and it is sent here.
+        // Otherwise the table of pending acknowledgements keeps it and sends it later.
         let reached_offset = || broker.reached(level);
         if let Some(response) =
             broker
@@ -223,6 +237,7 @@ fn respond_when_registered(
             let latency = response.received_at.elapsed();
             response.record(&broker.node.metrics, response.response_code, latency);
         } else if let Some(reason) = broker.store.poisoned() {
+            // The store has failed, so the log will never reach the response that was just queued.
             broker.pending_send_acks.fail_all(&reason);
         }
     });

@@ -7,7 +7,7 @@ use broker_core::BrokerState;
 use protocol::constants::OFFSETS_AFTER_FIELD;
 use protocol::{RemotingCommand, response_code};
 
-use super::consumer_manage::knows_offsets;
+use super::consumer_manage::ensure_offsets_known;
 use super::handler::{RequestError, RequestHandlerResult, ok, ok_json, ok_text};
 use crate::replication::ha;
 use crate::replication::ha::metadata_sync;
@@ -24,12 +24,13 @@ pub(crate) fn get_all_consumer_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    knows_offsets(broker)?;
+    ensure_offsets_known(broker)?;
     let Some(after_key) = request.ext(OFFSETS_AFTER_FIELD) else {
         return ok_text(broker.metadata.offsets.encode());
     };
 
-    // The position must be read before the offsets.
+    // Read the position before the offsets, so that the offsets include every deletion and reset
+    // below it.
     let position = broker.state_log.read_phy_offset().to_string();
     let (text, last_key) = broker
         .metadata
@@ -42,8 +43,8 @@ pub(crate) fn get_all_consumer_offset(
     })
 }
 
-/// GET_ALL_DELAY_OFFSET (45). Our own slaves also ask for a log position that is past all delivered
-/// messages.
+/// GET_ALL_DELAY_OFFSET (45). Our own slaves also ask for a log position, below which lie all
+/// messages that these offsets count as delivered.
 pub(crate) fn get_all_delay_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -52,7 +53,7 @@ pub(crate) fn get_all_delay_offset(
     if request.ext(metadata_sync::DELIVERED_BELOW).is_none() {
         return Ok(response);
     }
-    // The position must be read after the offsets.
+    // Read the position after the offsets, so that it is past every delivery that they count.
     let delivered_below = broker.store.confirm_offset().to_string();
     Ok(response.with_ext(metadata_sync::DELIVERED_BELOW, delivered_below))
 }

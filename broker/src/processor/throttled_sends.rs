@@ -45,8 +45,11 @@ pub(super) struct ThrottledSends {
 
 #[derive(Clone, Copy, Default)]
 struct SendAttempt {
+    /// Whether the send is being retried from its topic's queue.
     is_queued: bool,
+    /// Whether the send has been charged to its quota, so that a retry is not charged again.
     is_charged: bool,
+    /// How long the send has waited in its queue.
     waited_ms: u16,
 }
 
@@ -87,7 +90,8 @@ impl ThrottledSend {
 }
 
 impl ThrottledSendQueue {
-    /// The index and the deadline of the next send that can expire.
+    /// Returns the index and the deadline of the next send that can expire. Oneway sends and
+    /// charged sends do not expire here.
     fn next_expiry(&self) -> Option<(usize, Instant)> {
         let (index, send) = self
             .sends
@@ -149,16 +153,18 @@ impl ThrottledSends {
         }
     }
 
-    /// Whether [`Self::queue_behind`] has nothing to do.
+    /// Whether no send is waiting, so that a request can be served without
+    /// [`Self::queue_or_serve`].
     #[inline]
     pub(super) fn is_idle(&self) -> bool {
         self.due_at.is_none() && !self.current.is_charged
     }
 
     /// Queues a request if it is a send to a topic that already has waiting sends, and serves it
-    /// otherwise.
+    /// otherwise. If there is no room to queue the send, it is refused, or, if it is oneway,
+    /// retried after a pause.
     #[cold]
-    pub(super) fn queue_behind(
+    pub(super) fn queue_or_serve(
         dispatcher: &RequestDispatcher,
         connection: &Arc<Connection>,
         local: &mut RemotingConnectionState,
@@ -168,6 +174,8 @@ impl ThrottledSends {
         let broker = &dispatcher.broker_context.state;
         let throttled_sends = &mut local.throttled_sends;
 
+        // Find the topic of a send, qualified with its namespace like the keys of the queues. Any
+        // other request, and a send that cannot be parsed, has `None`.
         let header = is_send(request.header.code).then(|| SendHeader::parse(&request.header).ok());
         let topic = header.flatten().and_then(|header| {
             let namespace = namespace::of_request(&dispatcher.broker_context, &request).ok()?;
@@ -179,9 +187,11 @@ impl ThrottledSends {
 
         let Some(topic) = topic.filter(|topic| throttled_sends.by_topic.contains_key(&**topic))
         else {
+            // No earlier send is in the way, so serve the request now.
             let was_charged = throttled_sends.current.is_charged;
             dispatcher.serve(connection, local, request, out);
-            // The charge belonged to this request, which had blocked the connection. Clear it.
+            // If `current` was charged, this request is the retry of a send that had paused the
+            // connection (see `defer`). Clear the flag, so that the next send pays its own charge.
             if was_charged {
                 local.throttled_sends.current.is_charged = false;
             }
@@ -192,8 +202,8 @@ impl ThrottledSends {
             return;
         }
 
-        // There is no room in the queue. A oneway send cannot be rejected, so it blocks the
-        // connection.
+        // There is no room in the queue. A oneway send cannot be refused, so it pauses the
+        // connection instead.
         if request.header.is_oneway() {
             connection.defer_request(BACKPRESSURE_PAUSE);
         } else {
@@ -201,8 +211,11 @@ impl ThrottledSends {
         }
     }
 
-    /// Makes the current send, which has been charged, wait for `delay`. If there is no room to
-    /// queue it, it blocks its connection instead.
+    /// Makes the current send, which has been charged, wait for `delay`.
+    ///
+    /// A new send joins its topic's queue. If there is no room, it pauses its connection instead.
+    /// For a send that is already queued, [`serve_due_sends`] takes the deferral from the
+    /// connection and keeps the send in its queue.
     #[cold]
     pub(super) fn defer(
         &mut self,
@@ -221,8 +234,10 @@ impl ThrottledSends {
         connection.defer_request(delay);
     }
 
-    /// Adds a send to its topic's queue. `delay` is set if the send was already charged. Returns
-    /// false if there is no room.
+    /// Adds a send to its topic's queue. Returns false if there is no room.
+    ///
+    /// `delay` is `Some` for a send that was already charged and must wait that long. It is `None`
+    /// for a send that only waits for the earlier sends of its topic.
     fn push(
         &mut self,
         broker: &BrokerState,
@@ -234,6 +249,9 @@ impl ThrottledSends {
         let is_oneway = request.header.is_oneway();
         let now = Instant::now();
         let weight = request.frame_len + SEND_OVERHEAD_BYTES;
+
+        // The connection's limit applies only to uncharged sends, because refusing a charged one
+        // would waste its quota. Oneway sends have a memory pool of their own.
         let memory = if delay.is_none() && self.bytes >= MAX_THROTTLED_BYTES {
             None
         } else if is_oneway {
@@ -245,6 +263,8 @@ impl ThrottledSends {
             return false;
         };
 
+        // Keep the request as the client sent it, because it is authenticated and qualified again
+        // when it is served.
         let send = ThrottledSend {
             frame: Bytes::copy_from_slice(&request.as_sent().to_command().to_frame()),
             queued_at: now,
@@ -266,6 +286,7 @@ impl ThrottledSends {
         queue.refusable_count += usize::from(!is_oneway);
         queue.sends.push_back(send);
 
+        // The timer must fire when the queue resumes, or when this send expires if that is earlier.
         let due_at = queue.resume_at.min(now + MAX_DELAY);
         self.due_at = Some(self.due_at.map_or(due_at, |previous| previous.min(due_at)));
         true
@@ -284,8 +305,9 @@ pub(super) fn resume(
 ) {
     let broker = &dispatcher.broker_context.state;
     let now = Instant::now();
-    // Take the queues out of `local`, which serving a send needs mutably. Serving also overwrites
-    // `current`, which may belong to a request that blocks the connection.
+    // Take the queues out of `local`, because serving a send borrows `local` mutably. Serving also
+    // overwrites `current`, which may belong to a send that has paused the connection, so save it
+    // and restore it below.
     let mut queues = std::mem::take(&mut local.throttled_sends.by_topic);
     let blocked_attempt = local.throttled_sends.current;
     if !connection.is_open() {
@@ -309,8 +331,9 @@ pub(super) fn resume(
     throttled_sends.current = blocked_attempt;
 }
 
-/// Serves sends from the front of a topic's queue until one has to wait again. Returns the number
-/// of bytes freed.
+/// Serves the sends at the front of a topic's queue, if the queue is due, until one has to wait
+/// again. A send that has waited too long is refused instead, unless it is oneway. Returns the
+/// number of bytes freed.
 fn serve_due_sends(
     dispatcher: &RequestDispatcher,
     connection: &Arc<Connection>,
@@ -337,7 +360,8 @@ fn serve_due_sends(
                 refuse(broker, local, topic, &request, out);
             }
         } else {
-            // While the send is served, its own delayed refusal replaces the connection's.
+            // A failed sign-in leaves its delayed refusal in `local`. Swap in this send's own while
+            // it is served, so that it is not mixed up with that of another request.
             std::mem::swap(&mut local.delayed_refusal, &mut send.delayed_refusal);
             local.throttled_sends.current = SendAttempt {
                 is_queued: true,
@@ -350,7 +374,8 @@ fn serve_due_sends(
             std::mem::swap(&mut local.delayed_refusal, &mut send.delayed_refusal);
         }
 
-        // A send that was deferred again stays at the front of its queue.
+        // Serving may have deferred the send again. Take that deferral from the connection, so that
+        // only this queue waits, with the send still at its front. Otherwise the send is done.
         if let Some(delay) = connection.take_deferral() {
             send.is_charged = local.throttled_sends.current.is_charged;
             queue.resume_at = now + delay;

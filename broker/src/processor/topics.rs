@@ -33,6 +33,9 @@ pub(crate) fn update_and_create_topic(
 
 /// UPDATE_AND_CREATE_STATIC_TOPIC (513): like UPDATE_AND_CREATE_TOPIC, with the mapping of this
 /// broker's logical queues in the body.
+///
+/// A new mapping may add queues, but must keep the scope and the existing queues. Its epoch must
+/// not be older than the current one, unless the request has `force`.
 pub(crate) fn update_and_create_static_topic(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -84,6 +87,8 @@ fn create_or_change(
         .topics
         .check_room(&broker.node.config(), [name])?;
 
+    // Absent fields get their defaults, even for an existing topic. Only `attributes` is a list of
+    // changes to the current values.
     let current_attributes = broker
         .metadata
         .topics
@@ -137,12 +142,13 @@ pub(crate) fn update_and_create_topic_list(
     let names = list
         .topic_config_list
         .iter()
-        .map(|config_of_topic| &*config_of_topic.topic_name);
+        .map(|topic_config| &*topic_config.topic_name);
     broker
         .metadata
         .topics
         .check_room(&broker.node.config(), names)?;
 
+    // Check and complete all configurations before storing any.
     let is_super_user = has_super_user_rights(broker, request);
     for config in &mut list.topic_config_list {
         check_topic_name(broker, &config.topic_name)?;
@@ -152,6 +158,9 @@ pub(crate) fn update_and_create_topic_list(
             .topics
             .get(&config.topic_name)
             .map(|topic| topic.config.attributes.clone());
+
+        // The attributes in the request are changes to the current ones. A static topic keeps its
+        // mapping.
         config.attributes = attributes::alter(
             attributes::of_topics,
             current_attributes,
@@ -174,8 +183,9 @@ pub(crate) fn update_and_create_topic_list(
 
 /// Adds the attributes that a topic gets implicitly.
 ///
-/// Tools that copy a topic also send the attributes that brokers maintain. Changes to those are
-/// ignored rather than rejected, unless they come from a super user.
+/// Tools that copy a topic also send the attributes that brokers maintain. For an existing topic,
+/// changes to these attributes are ignored rather than rejected, unless they come from a super
+/// user.
 fn add_defaults(broker: &BrokerState, config: &mut TopicConfig, is_super_user: bool) {
     let old_topic = broker.metadata.topics.get(&config.topic_name);
     if !is_super_user && let Some(topic) = &old_topic {
@@ -246,6 +256,10 @@ pub(crate) fn delete_topic_list(
     delete_named_topics(broker, request, &list.topic_list)
 }
 
+/// Deletes topics together with their pop retry topics. Blocks.
+///
+/// A slave with a fixed role reports success without doing anything, because it copies the deletion
+/// from its master.
 fn delete_named_topics(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -265,7 +279,7 @@ fn delete_named_topics(
         check_quota(broker, request, name, None)?;
     }
 
-    leases::wait_loaded(broker)?;
+    leases::block_until_loaded(broker)?;
     for name in names {
         let groups = broker.metadata.offsets.groups_of_topic(name);
         let retry_topics = groups
@@ -281,7 +295,8 @@ fn delete_named_topics(
     ok()
 }
 
-/// Deletes topics with their offsets and leases. Call it in [`confirm_deletion`]. Blocks.
+/// Deletes topics with their offsets and leases. Must be called from the closure that is passed to
+/// [`confirm_deletion`]. Blocks.
 pub(super) fn delete_topics(
     broker: &BrokerState,
     mut topics: impl Iterator<Item = String>,
@@ -366,7 +381,8 @@ pub(crate) fn get_system_topic_list(
     })
 }
 
-/// GET_TOPIC_STATS_INFO (202). Reads the newest record of each queue, so it may block.
+/// GET_TOPIC_STATS_INFO (202): the offset range of each queue, and the store time of its newest
+/// message, or 0 if it has none. Reads those messages, so it may block.
 pub(crate) fn get_topic_stats_info(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,

@@ -21,9 +21,11 @@ use crate::send::put::MessageAppender;
 use crate::transaction::end_transaction::{EndTransactionRequest, end_from_disk, end_in_memory};
 use crate::transaction::half_queue;
 
-/// Serves END_TRANSACTION. If the half message is in memory, as it usually is, the request is
-/// served at once; otherwise it is served on a thread that may block. Like the response to a sent
-/// message, the response waits until the log is durable.
+/// Serves END_TRANSACTION, with which a producer commits or rolls back a half message.
+///
+/// If the half message is in memory, as it usually is, the request is served at once; otherwise it
+/// is served on a thread that may block. As for a sent message, the response waits until the log is
+/// durable. Only errors that are known at once are written to `out`.
 pub(super) fn end_transaction(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -50,16 +52,20 @@ pub(super) fn end_transaction(
 
     let response_context = DeferredResponseContext::of(request);
     match end_in_memory(&appender, &end_request) {
-        Ok(Some(target)) => {
+        // The request is served. Its response is sent once the log meets `durability`.
+        Ok(Some(durability)) => {
             local.needs_commit_log_write = true;
             if !response_context.correlation.oneway {
                 local
                     .pending_acks
-                    .push(response_context.pending(SendAckPayload::Done, target));
+                    .push(response_context.pending(SendAckPayload::Done, durability));
             }
         }
+        // The half message must be read from disk.
         Ok(None) => {
-            if !end_on_blocking_thread(broker, connection, end_request, response_context) {
+            let is_accepted =
+                end_on_blocking_thread(broker, connection, end_request, response_context);
+            if !is_accepted {
                 busy().write(request, out);
             }
         }

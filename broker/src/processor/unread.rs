@@ -16,7 +16,10 @@ use super::handler::{RequestError, RequestHandlerResult, ok_json};
 use crate::group_topics::{ConsumerGroupTopics, popped_topic};
 use crate::pop::lite_lag::{LiteConsumerGroupLag, unclaimed_messages};
 
-/// Serves GET_UNREAD_MESSAGES. It opens the queues of all topics, so it may block.
+/// Serves GET_UNREAD_MESSAGES: counts the delayed messages, the half messages, the unread messages
+/// of each consumer group, and the *unclaimed* messages, which are in topics that no group reads.
+///
+/// It opens the queues of all topics, so it may block.
 pub(crate) fn get_unread_messages(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
@@ -30,36 +33,39 @@ pub(crate) fn get_unread_messages(
         return Err(RequestError::system_error(remark));
     };
 
-    // A queue that cannot be read must not count as consumed.
+    // Open all queues first, and fail if one cannot be read. Otherwise its messages would count as
+    // consumed.
     broker.store.load_queues(broker.store.queues().keys())?;
     let half_queue_end = broker.store.max_offset(TRANS_HALF_TOPIC, 0);
     let delay_levels = broker.schedule.waiting().into_iter();
     let delay_level_count: i64 = delay_levels.map(|level| level.message_count).sum();
 
     let group_topics = topics_by_group(broker);
-    let mut topics = unclaimed_by_topic(broker, &group_topics);
-    let groups = unread_by_group(broker, &group_topics);
+    let mut unclaimed_counts = unclaimed_by_topic(broker, &group_topics);
+    let unread_groups = unread_by_group(broker, &group_topics);
 
-    let unclaimed_count = unclaimed_in_light_queues(broker, &group_topics);
-    if unclaimed_count > 0 {
-        topics.insert(LIGHT_QUEUE_PREFIX.to_owned(), unclaimed_count);
+    // All light queues share one entry, which is named after their common prefix.
+    let light_queue_count = unclaimed_in_light_queues(broker, &group_topics);
+    if light_queue_count > 0 {
+        unclaimed_counts.insert(LIGHT_QUEUE_PREFIX.to_owned(), light_queue_count);
     }
 
-    // While timers are disabled, it is unknown which timer messages were delivered. Waiting would
-    // not change that, so the user has to decide, as for a topic that nobody reads.
+    // While timers are disabled, it is unknown which timer messages were delivered, and waiting
+    // would not change that. So report all of them as unclaimed, which leaves it to the user
+    // whether they may be lost.
     let (first_timer, timers_end) = offset_range(broker, TIMER_TOPIC, 0);
     if !broker.timers.settings().enabled && timers_end > first_timer {
-        topics.insert(TIMER_TOPIC.to_owned(), timers_end - first_timer);
+        unclaimed_counts.insert(TIMER_TOPIC.to_owned(), timers_end - first_timer);
     }
 
-    // A retry may append a message to a queue that has already been counted. That resets the idle
-    // time, so the idle time is read last.
+    // Read the idle time last. If a retried message was appended to a queue that has already been
+    // counted, the short idle time tells the caller that the counts may be too low.
     ok_json(&UnreadMessages {
         quiet_ms: broker.node.stats.idle_ms(),
         delayed: delay_level_count + timer_count,
         half: i64::try_from(broker.half_messages.count(half_queue_end)).unwrap_or(i64::MAX),
-        topics,
-        groups,
+        topics: unclaimed_counts,
+        groups: unread_groups,
     })
 }
 
@@ -70,7 +76,8 @@ type TopicsByConsumerGroup = BTreeMap<String, BTreeSet<String>>;
 fn topics_by_group(broker: &BrokerState) -> TopicsByConsumerGroup {
     let mut groups = BTreeSet::from_iter(broker.metadata.groups.names());
     groups.extend(broker.clients.consumers.all().into_keys());
-    // A group that is named like a light queue is not in the table of groups.
+    // A group that is named like a light queue is not in the table of groups, so it is found by its
+    // offsets.
     let groups_with_offsets = broker.metadata.offsets.groups().into_iter();
     groups.extend(groups_with_offsets.filter(|group| store::is_light_queue(group)));
 
@@ -95,7 +102,8 @@ fn add_retry_topics(broker: &BrokerState, group_topics: &mut TopicsByConsumerGro
             continue;
         };
 
-        // The suffix is the name of a group, except in a retry topic for POP.
+        // Find the group that owns the retry topic. The suffix is the name of that group, except in
+        // a retry topic for POP, whose suffix also contains the original topic.
         let group = if group_topics.contains_key(suffix) {
             suffix
         } else if assigned_topics.contains(name) {
@@ -122,8 +130,9 @@ fn unread_by_group(
     let mut unread = Vec::new();
     for (group, subscribed_topics) in group_topics {
         let members = broker.clients.consumers.group(group);
-        // A broadcasting member keeps its own offsets, so any committed offsets belong to members
-        // that are offline.
+        // Broadcasting members keep their own offsets, so the broker cannot tell what they have
+        // read. If the group has no other members, count only the topics with committed offsets,
+        // which belong to clustering members that are offline.
         let counted_topics = match &members {
             Some(members) if members.has_only_broadcasting_members() => {
                 &ConsumerGroupTopics::of(broker, group).committed()
@@ -134,6 +143,7 @@ fn unread_by_group(
             broker.store.is_light_queue(topic) || broker.metadata.topics.get(topic).is_some()
         });
 
+        // A group that is bound to a parent topic also has unread messages in its lite topics.
         let lite_count =
             LiteConsumerGroupLag::of(broker, group, 0).map(|lag| lag.unacked_message_count);
         let messages = existing_topics
@@ -160,26 +170,32 @@ fn unread_count(broker: &BrokerState, group: &str, topic: &str) -> i64 {
         let committed_offset = broker.metadata.offsets.query(group, topic, queue_id);
         (max - committed_offset.unwrap_or(min).max(min)).max(0)
     };
-    queues(broker, topic).map(unread_in_queue).sum()
+    queue_ids(broker, topic).map(unread_in_queue).sum()
 }
 
-/// The number of messages in each topic that no group reads, except the messages that all former
-/// readers have consumed. All messages of a compacted topic are counted, because they are state
-/// that later consumers need.
+/// The number of unclaimed messages in each topic that has any. System topics are omitted.
+///
+/// - In a topic that no group reads, these are the messages that its slowest former reader has not
+///   consumed, or all messages if it never had a reader.
+/// - In a compacted topic, these are all messages, because they are state that later consumers
+///   need.
+/// - In a parent of lite topics, they are counted by [`unclaimed_messages`].
 fn unclaimed_by_topic(
     broker: &BrokerState,
     group_topics: &TopicsByConsumerGroup,
 ) -> BTreeMap<String, i64> {
     let read_topics: BTreeSet<&String> = group_topics.values().flatten().collect();
     let topics = &broker.metadata.topics;
-    let mut unread = BTreeMap::new();
+    let mut unclaimed_counts = BTreeMap::new();
 
     for topic in topics.table().iter() {
         let name = topic.name().to_owned();
-        // A group that reads a parent as an ordinary topic does not acknowledge its lite topics.
+        // A group that reads a topic claims its messages, unless the topic is compacted or is a
+        // parent of lite topics. Reading a parent as an ordinary topic does not acknowledge the
+        // messages in its lite topics.
         let is_lite_parent = lite::is_parent(&topic.config.attributes);
-        let is_read = read_topics.contains(&name) && !topic.is_compacted && !is_lite_parent;
-        if topics.is_system_topic(&name) || is_read {
+        let is_claimed = read_topics.contains(&name) && !topic.is_compacted && !is_lite_parent;
+        if topics.is_system_topic(&name) || is_claimed {
             continue;
         }
 
@@ -192,14 +208,14 @@ fn unclaimed_by_topic(
             }
         };
         if messages > 0 {
-            unread.insert(name, messages);
+            unclaimed_counts.insert(name, messages);
         }
     }
-    unread
+    unclaimed_counts
 }
 
-/// The largest number of unread messages among the groups that have committed offsets in a topic,
-/// or `None` if only system groups have any.
+/// The largest number of unread messages among the groups that have committed offsets in a topic.
+/// System groups are ignored. Returns `None` if no other group has committed an offset.
 fn unread_by_slowest_group(broker: &BrokerState, topic: &str) -> Option<i64> {
     let groups = broker.metadata.offsets.groups_of_topic(topic);
     groups
@@ -211,7 +227,7 @@ fn unread_by_slowest_group(broker: &BrokerState, topic: &str) -> Option<i64> {
 
 /// The number of messages in all queues of a topic.
 fn stored_count(broker: &BrokerState, topic: &str) -> i64 {
-    queues(broker, topic)
+    queue_ids(broker, topic)
         .map(|queue_id| {
             let (min, max) = offset_range(broker, topic, queue_id);
             (max - min).max(0)
@@ -248,7 +264,7 @@ fn unclaimed_in_light_queues(broker: &BrokerState, group_topics: &TopicsByConsum
 
 /// The ids of all stored queues of a topic, including queues that consumers no longer see because
 /// the number of queues was reduced.
-fn queues(broker: &BrokerState, topic: &str) -> impl Iterator<Item = i32> {
+fn queue_ids(broker: &BrokerState, topic: &str) -> impl Iterator<Item = i32> {
     if broker.store.is_light_queue(topic) {
         vec![0].into_iter()
     } else {

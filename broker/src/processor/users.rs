@@ -25,8 +25,8 @@ use crate::replication::ha::{metadata_sync, peer};
 /// exceed it.
 const USER_PAGE_BYTES: u64 = 4 * 1024 * 1024;
 
-/// How long a change waits on a slave that does not know its master. Such a slave asks the name
-/// servers every second.
+/// How long a request to change a user waits for a slave to learn its master's address. Such a
+/// slave asks the name servers every second.
 const MASTER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl From<AclUserChangeError> for RequestError {
@@ -54,7 +54,8 @@ pub(super) async fn change(
     request: RemotingCommand,
     apply: fn(&BrokerState, SocketAddr, &RemotingCommand) -> RequestHandlerResult,
 ) -> RequestHandlerResult {
-    // With `haMasterAddress`, a slave is ready before it has learned its master from a name server.
+    // With `haMasterAddress`, a slave is ready before it has learned its master from a name server,
+    // so wait briefly for the address. If the wait times out, the request is rejected below.
     let mut roles = broker.node.role.subscribe();
     let knows_master =
         roles.wait_for(|role| role.role != ReplicaRole::Slave || role.master.address.is_some());
@@ -86,7 +87,8 @@ async fn change_on_master(
     let response = apply(broker, from, &request)?;
     broker.publish_metadata(level).await?;
 
-    // Write the file too: after a restart, the broker uses it until it has caught up with the log.
+    // Write the users to their file too: after a restart, the broker uses that file until it has
+    // caught up with the log. If users are not logged, the file is the only durable copy.
     let writer = Arc::clone(&broker.metadata.config_writer);
     let flush_result = runtime::task::spawn_blocking(move || writer.flush()).await;
     if !is_logged && !matches!(flush_result, Ok(true)) {
@@ -101,7 +103,8 @@ async fn forward_to_master(
     master_address: &str,
     request: RemotingCommand,
 ) -> RequestHandlerResult {
-    // This client has no credentials, so the request keeps the signature of its user.
+    // A client without credentials does not sign the request again, so the master sees the
+    // signature of the original user.
     let client = RemotingClient::new(ClientConfig {
         tls: Some(Arc::clone(&broker.node.tls)),
         ..ClientConfig::default()
@@ -125,6 +128,7 @@ async fn forward_to_master(
 /// Whether a super user has signed the request. If a broker has forwarded the request, the original
 /// client must be a super user too.
 fn is_by_super_user(broker: &BrokerState, request: &RemotingCommand) -> bool {
+    // The signature is checked on the encoded header, which follows the frame's 4-byte length.
     let bytes = request.to_frame();
     let Ok((serialize_type, header_bytes, body)) = frame::split_frame(&bytes[4..]) else {
         return false;
@@ -139,6 +143,9 @@ fn is_by_super_user(broker: &BrokerState, request: &RemotingCommand) -> bool {
     let signer = users.authenticate(access_key.as_deref(), |secret| {
         signature.is_signed_by(secret)
     });
+
+    // A forwarding broker names the original client in these fields. That broker has already
+    // checked the client's signature, so any secret is accepted here.
     let original_client = request
         .ext(PRINCIPAL_ADDRESS)
         .map(|_| users.authenticate(request.ext(PRINCIPAL_USER), |_| true));
@@ -156,8 +163,9 @@ fn check_super_user_change<'a>(
     request: &RemotingCommand,
     versions: impl IntoIterator<Item = &'a AclUser>,
 ) -> Result<(), AclUserChangeError> {
-    // Users from the configuration exist even before authentication is enabled. Once there are any,
-    // nobody else may create a super user as a back door.
+    // While authentication is disabled and the configuration defines no users, anybody may change a
+    // super user. Configured users exist even before authentication is enabled. Once there are any,
+    // only a super user may create another one, which could otherwise serve as a back door.
     let config = &broker.node.settings.raw_config;
     let is_unprotected = !config.authentication_enabled
         && config.init_authentication_user.0.is_empty()
@@ -169,6 +177,7 @@ fn check_super_user_change<'a>(
         return Ok(());
     }
 
+    // Count and audit the rejection like any other denied access.
     let error = AclUserChangeError::NeedsSuperUser;
     let user = request.text_or_blank(ACCESS_KEY);
     let denial = AclAccessDenied::Forbidden {
@@ -210,7 +219,7 @@ pub(super) fn check_quota_change(
     Err(denial)
 }
 
-/// AUTH_CREATE_USER (3001).
+/// AUTH_CREATE_USER (3001). Fails if a user of this name already exists with other settings.
 pub(super) fn create_user(
     broker: &BrokerState,
     from: SocketAddr,
@@ -223,6 +232,7 @@ pub(super) fn create_user(
     let new_user = AclUser::create(&info)?;
     let name = new_user.username.clone();
 
+    // The closure gets the existing user of this name, if any, and returns the user to store.
     broker.metadata.users.change(&name, |old_user| {
         check_super_user_change(
             broker,
@@ -232,7 +242,8 @@ pub(super) fn create_user(
         )?;
         check_quota_change(broker, request, [Quota::default(), new_user.quota])?;
         match old_user {
-            // This may be a duplicate of the same request; see `change`.
+            // An identical user is no error, because `mqadmin -c` sends the same request to the
+            // master and to each slave, which forwards it.
             Some(old_user) if old_user.info(true) == new_user.info(true) => {
                 Ok(Some(old_user.clone()))
             }

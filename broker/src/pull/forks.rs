@@ -14,12 +14,13 @@ pub(crate) struct Consumer<'a> {
     pub(crate) topic: &'a str,
     pub(crate) queue_id: i32,
     pub(crate) connection_id: u64,
-    /// The client's address, also if its request was forwarded.
+    /// The client's address, even if its request was forwarded.
     pub(crate) address: SocketAddr,
 }
 
 impl Consumer<'_> {
-    /// The fork that the consumer of a pull at `offset` has yet to cross.
+    /// The fork that the consumer of a pull at `offset` has yet to cross, with the offset to which
+    /// that consumer would be rewound. Returns `None` if it has crossed all forks.
     ///
     /// `commit_offset` is the field of that name in the pull. Push consumers fill it in even if the
     /// pull commits nothing (`has_commit_flag` is false), as in every pull from a slave.
@@ -34,6 +35,7 @@ impl Consumer<'_> {
         let (consumer, fork) = self.uncrossed_fork(broker, offset)?;
 
         // A push consumer whose offset is rewound drops the messages that it has not processed yet.
+        // So it resumes at its commit offset if that lies before the fork, and gets them again.
         let members = broker.clients.consumers.group(self.group);
         let is_clustering_push =
             members.is_some_and(|members| !members.is_pull() && !members.is_broadcasting());
@@ -60,8 +62,10 @@ impl Consumer<'_> {
             return offset;
         };
 
-        // A tool may set the first offset of a new group. A running consumer that has not sent a
-        // heartbeat yet looks the same, so a consumer that pulls at that offset is still rewound.
+        // The first offset of a group without members probably comes from a tool, so it is stored
+        // without a limit. It may also come from a running consumer that has not sent a heartbeat
+        // yet. The commit is therefore distrusted: a consumer that pulls at that offset is still
+        // rewound.
         let offsets = &broker.metadata.offsets;
         let committed_offset = offsets.query(self.group, self.topic, self.queue_id);
         let has_members = broker.clients.consumers.group(self.group).is_some();
@@ -72,18 +76,25 @@ impl Consumer<'_> {
         offset.min(fork.end_offset)
     }
 
-    /// The first fork that the consumer has not crossed. A consumer also crosses a fork by using an
-    /// `offset` that this broker has returned to it.
+    /// Identifies the consumer, and finds the oldest fork that it has not crossed. Returns `None`
+    /// if it has crossed all forks, or belongs to a system group.
+    ///
+    /// It also records new crossings. In particular, a consumer crosses all forks by using an
+    /// `offset` past the fork that this broker has offered to it, for example as the end of the
+    /// queue.
     fn uncrossed_fork(
         &self,
         broker: &BrokerState,
         offset: i64,
     ) -> Option<(ConsumerIdentity, UncrossedFork)> {
-        // Tools read single messages at offsets that they have just looked up.
+        // System groups are never rewound: they belong to tools, which read single messages at
+        // offsets that they have just looked up.
         if is_system_group(self.group) {
             return None;
         }
 
+        // A broadcasting member keeps its own offsets, so its crossings are tracked by its client
+        // id. That id is unknown until the member has sent a heartbeat.
         let group = QueueReader::of_group(self.group, self.topic, self.queue_id);
         let members = broker.clients.consumers.group(self.group);
         let client_id = members
@@ -103,24 +114,33 @@ impl Consumer<'_> {
             membership,
         };
 
+        // If a broadcasting member crossed a fork before its first heartbeat, record that crossing
+        // under its client id now.
         let state_log = &broker.state_log;
         let forks = state_log.forks();
         if let Some(fork) = forks.anonymous_crossing(&consumer) {
             state_log.cross_fork(&consumer, fork);
         }
 
+        // The group's committed offset is relevant only if the consumer shares it, and if it has
+        // already been checked against the end of the queue.
         let offsets = &broker.metadata.offsets;
-        let is_shared = !is_broadcasting && !offsets.is_unchecked(self.topic, self.queue_id);
-        let committed_offset = if is_shared {
+        let uses_committed_offset =
+            !is_broadcasting && !offsets.is_unchecked(self.topic, self.queue_id);
+        let committed_offset = if uses_committed_offset {
             offsets.query(self.group, self.topic, self.queue_id)
         } else {
             None
         };
+
+        // Forks from before a deletion of the topic are ignored, because its offsets began anew.
         let now = broker.node.clock.monotonic();
         let has_same_topic =
             |position: u64| !state_log.is_deleted(self.topic, position.cast_signed());
         let fork = forks.first_uncrossed(&consumer, committed_offset, now, has_same_topic)?;
 
+        // An offset that this broker has offered since the last fork cannot come from lost
+        // messages.
         let was_offered = forks.was_offered(self.address, self.topic, self.queue_id, offset);
         if was_offered && offset >= fork.end_offset {
             state_log.cross_fork(&consumer, fork.newest);

@@ -44,8 +44,9 @@ const COLD_PAUSE: Duration = Duration::from_secs(1);
 /// How long a pull waits for memory. Stock push consumers give up after 30 s.
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(20);
 
-/// The resources for a large response, which a pull obtains in [`wait_for_room`].
-struct ResponsePermit {
+/// The *room* for a large response: its turn on the connection, and its memory. A pull obtains both
+/// in [`wait_for_room`].
+struct ResponseRoom {
     large_response_permit: LargeResponsePermit,
     memory: MemoryReservation,
 }
@@ -71,12 +72,12 @@ thread_local! {
 #[derive(Default)]
 struct HeaderBuffer {
     bytes: BytesMut,
-    /// The length of `bytes` without the digits of the numbers that differ between responses.
+    /// The length of `bytes` without the characters that [`variable_digits`] counts.
     len_without_variable_digits: usize,
 }
 
-/// The number of characters that the opaque and the next, minimum and maximum offset take in the
-/// header of a response.
+/// The number of characters that the opaque and the `offsets` (next, minimum and maximum) occupy in
+/// the header of a response.
 fn variable_digits(opaque: i32, offsets: [i64; 3]) -> usize {
     let width = |number: i64| {
         let sign = usize::from(number < 0);
@@ -184,7 +185,7 @@ pub(crate) fn serve(
     job: ValidatedPullRequest,
     out: &mut BytesMut,
 ) {
-    match run(broker, connection, job, out, true) {
+    match try_from_memory(broker, connection, job, out, true) {
         PullAttemptOutcome::Answered => {}
         PullAttemptOutcome::Cold(job) => read_cold(broker, connection, job),
         PullAttemptOutcome::Wait(mut job) => {
@@ -198,7 +199,9 @@ pub(crate) fn serve(
             if let Some(job) = broker.suspended_polls.hold(connection, job, deadline) {
                 // The pull was not suspended, because a message arrived meanwhile or the connection
                 // is closed. Try once more, without waiting.
-                if let PullAttemptOutcome::Cold(job) = run(broker, connection, job, out, false) {
+                if let PullAttemptOutcome::Cold(job) =
+                    try_from_memory(broker, connection, job, out, false)
+                {
                     read_cold(broker, connection, job);
                 }
             }
@@ -209,7 +212,7 @@ pub(crate) fn serve(
 /// Retries the pulls that wait for a queue, because its offset was reset or its topic was deleted.
 pub(crate) fn wake(broker: &Arc<BrokerState>, topic: &str, queue_id: i32) {
     if let Some(queue) = broker.store.find_queue(topic, queue_id) {
-        let pulls = broker.suspended_polls.wake_queue(&queue);
+        let pulls = broker.suspended_polls.take_pulls_of_queue(&queue);
         if !pulls.is_empty() {
             resume_on_blocking_pool(broker, pulls);
         }
@@ -228,7 +231,7 @@ pub(crate) fn resume(broker: &Arc<BrokerState>, pulls: Vec<SuspendedPull>) {
     let mut out = RESPONSE.take();
     for pull in pulls {
         out.clear();
-        match run(broker, &pull.connection, pull.request, &mut out, false) {
+        match try_from_memory(broker, &pull.connection, pull.request, &mut out, false) {
             PullAttemptOutcome::Answered | PullAttemptOutcome::Wait(_) => {
                 pull.connection.send_encoded(&out);
             }
@@ -264,9 +267,11 @@ fn exceeds_cold_read_limit(broker: &BrokerState, job: &ValidatedPullRequest) -> 
             .is_ok_and(|is_in_memory| is_in_memory == Some(false))
 }
 
-/// Slows down a group that has read too much cold data. A push consumer gets SYSTEM_BUSY and
-/// retries later. A pull consumer might not retry, so its pull is delayed and then gets one
-/// message.
+/// Slows down a group that has read too much cold data.
+///
+/// A push consumer gets SYSTEM_BUSY and retries later. A pull consumer might not retry, so its pull
+/// is delayed and then gets one message. If too many pulls are already delayed, it gets SYSTEM_BUSY
+/// too.
 fn throttle(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -303,31 +308,35 @@ fn read_cold(broker: &Arc<BrokerState>, connection: &Arc<Connection>, job: Valid
     read_from_disk(broker, connection, job, false, None);
 }
 
-/// Waits until the connection and the memory budget have room for a response of `bytes`, and then
-/// reads the messages of the pull again. Responds with SYSTEM_BUSY if the wait fails.
+/// Waits in a new task until the connection and the memory budget have room for a response of
+/// `bytes`, and then reads the messages of the pull again.
+///
+/// Responds with SYSTEM_BUSY if too many pulls are already waiting, or if there is no room within
+/// [`MAX_MEMORY_WAIT`].
 fn wait_for_room(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     mut job: ValidatedPullRequest,
     bytes: usize,
 ) {
-    let permit = Arc::clone(&broker.pools.waiting_pull_permits).try_acquire_owned();
+    let waiting_permit = Arc::clone(&broker.pools.waiting_pull_permits).try_acquire_owned();
     let broker = Arc::clone(broker);
     let connection = Arc::clone(connection);
     let runtime = broker.pools.admin_requests.runtime().clone();
 
     runtime.spawn(async move {
         let acquire_room = async {
-            let _permit = permit.ok()?;
+            let _permit = waiting_permit.ok()?;
             let turn = connection.response_turn().await?;
             let memory = broker.node.memory.responses.reserve(bytes).await;
-            Some(ResponsePermit {
+            Some(ResponseRoom {
                 large_response_permit: turn,
                 memory,
             })
         };
 
         if let Ok(Some(room)) = tokio::time::timeout(MAX_MEMORY_WAIT, acquire_room).await {
+            // Read no more than was reserved, even if further messages have arrived meanwhile.
             job.max_bytes = job.max_bytes.min(bytes);
             read_from_disk(&broker, &connection, job, true, Some(room));
         } else {
@@ -368,7 +377,8 @@ pub(crate) fn bytes_to_reserve(
             .query_consume_queue(request.topic, request.queue_id, request.offset, 1);
     let (phy_offset, size, _) = *units.ok()?.first()?;
     let size = usize::try_from(size).ok()?;
-    // A queue entry that only fills a gap has a size larger than any log file.
+    // A queue entry that only fills a gap refers to no record. It is recognized by its size, which
+    // is larger than any log file.
     let is_record = phy_offset >= 0 && size as u64 <= broker.store.segment_size();
     (is_record && size > SMALL_BYTES).then_some(size)
 }
@@ -382,7 +392,7 @@ fn read_from_disk(
     connection: &Arc<Connection>,
     job: ValidatedPullRequest,
     has_waited: bool,
-    room: Option<ResponsePermit>,
+    room: Option<ResponseRoom>,
 ) {
     let busy = RemotingCommand::error(
         response_code::SYSTEM_BUSY,
@@ -400,14 +410,18 @@ fn read_from_disk(
     }
 }
 
-/// The part of [`read_from_disk`] that runs on the blocking thread.
+/// The part of [`read_from_disk`] that runs on the blocking thread: reads the messages of a pull,
+/// and sends the response.
+///
+/// It reads nothing yet if the pull must first be throttled, or must wait for room. A pull that
+/// `has_waited` is not throttled, and one that has `room` does not wait again.
 #[inline]
 fn read_blocking(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     job: ValidatedPullRequest,
     has_waited: bool,
-    room: Option<ResponsePermit>,
+    room: Option<ResponseRoom>,
 ) {
     if !connection.is_open() {
         return;
@@ -427,13 +441,15 @@ fn read_blocking(
     let request = store_request(broker, &job);
     let mut result = broker.store.get_message_cold(&request, draft.out);
     let elapsed_ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
-    broker.node.stats.get_time(elapsed_ms);
+    broker.node.stats.record_get_time(elapsed_ms);
 
     record_cold_read(broker, &job, &result);
     if has_read_lost_messages(&job, &result) {
         rewind_to_promotion(broker, &job, &mut result);
     }
 
+    // `answer` leaves a small response in `out`. Otherwise `out` is empty, and nothing is sent
+    // here.
     answer(broker, connection, job, &result, draft, room);
     connection.send_encoded(&out);
 }
@@ -472,6 +488,8 @@ fn rewind_to_promotion(
             );
             result.next_begin_offset = next;
         }
+
+        // The promotion was long ago, so the consumer's offset has another cause.
         Ok(None) => {}
         Err(_) => {
             result.status = GetMessageStatus::ServiceNotAvailable;
@@ -480,23 +498,27 @@ fn rewind_to_promotion(
     }
 }
 
-/// Tries to answer a pull from memory, without blocking. The outcome is
-/// [`PullAttemptOutcome::Wait`] only if `may_wait` is set.
-fn run(
+/// Tries to answer a pull from memory, without blocking. A small response is written to `out`. If
+/// the pull is not answered, the outcome returns it to the caller.
+///
+/// The outcome is [`PullAttemptOutcome::Wait`] only if `may_wait` is set.
+fn try_from_memory(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     job: ValidatedPullRequest,
     out: &mut BytesMut,
     may_wait: bool,
 ) -> PullAttemptOutcome {
+    // A consumer whose offset was reset or rewound gets its new offset instead of messages.
     if let Some(target) = moved_offset(broker, &job) {
+        let (_, default_broker_id) = job.suggested_broker_ids;
         let min_offset = job.queue.min_offset();
         let max_offset = job.queue.max_offset();
-        ResponseDraft::begin(out, &job).finish(&response(
+        ResponseDraft::begin(out, &job).finish(&response_header(
             &job,
             response_code::PULL_OFFSET_MOVED,
             "OFFSET_RESET",
-            job.suggested_broker_ids.1,
+            default_broker_id,
             (target, min_offset, max_offset),
         ));
         return PullAttemptOutcome::Answered;
@@ -509,18 +531,20 @@ fn run(
         .get_message(Some(&job.queue), &request, draft.out)
     {
         NonBlockingGetOutcome::Done(result) if !has_read_lost_messages(&job, &result) => result,
-        // Finding the new offset of a consumer that has read lost messages may need the disk too.
+        // Either the messages are not in memory, or the consumer has read lost messages and needs a
+        // new offset. Both may require a read from disk.
         NonBlockingGetOutcome::Done(_) | NonBlockingGetOutcome::Cold => {
             draft.discard();
             return PullAttemptOutcome::Cold(job);
         }
     };
 
+    // Long polling: wait for new messages instead of responding that there are none.
     if may_wait
         && job.suspend_timeout.is_some()
         && verdict(broker, &job, &result).code == response_code::PULL_NOT_FOUND
     {
-        broker.node.stats.get_missed();
+        broker.node.stats.record_empty_pull();
         draft.discard();
         return PullAttemptOutcome::Wait(job);
     }
@@ -540,19 +564,21 @@ fn moved_offset(broker: &BrokerState, job: &ValidatedPullRequest) -> Option<i64>
     };
 
     forks::advance(broker, job, target);
-    // A consumer that has started after the reset is at the target already.
+    // A consumer that started after the reset already pulls at the target, and need not move.
     (target != job.request().offset).then_some(target)
 }
 
-/// Whether the consumer has read messages that this master has since lost. Upstream moves such a
-/// consumer to the end of the queue, which skips the messages that have arrived since
-/// (`DefaultMessageStore.getMessage`).
+/// Whether the consumer has read messages that this master has since lost.
+///
+/// Such a consumer needs [`rewind_to_promotion`]. Upstream (`DefaultMessageStore.getMessage`) moves
+/// it to the end of the queue instead, which skips the messages that have arrived since.
 fn has_read_lost_messages(job: &ValidatedPullRequest, result: &GetMessageResult) -> bool {
     job.has_committed_past_queue_end && result.status == GetMessageStatus::OffsetOverflowBadly
 }
 
 /// The response code and the remark for the status of a read (upstream `PullMessageProcessor`).
 fn code_and_remark(result: &GetMessageResult, requested_offset: i64) -> (i32, &'static str) {
+    // In an empty queue only offset 0 is valid. A consumer at any other offset must move.
     let empty_queue_code = if requested_offset == 0 {
         response_code::PULL_NOT_FOUND
     } else {
@@ -620,11 +646,20 @@ fn verdict(
             broker.metadata_sync.is_master_reachable(),
             broker.node.config().offset_check_in_slave,
         ),
-        // Like a slave, a master that may be behind the consumer must not rewind it.
+        // A master that may be behind the consumer must not rewind it. So it responds like a slave
+        // that has no master.
         _ if verdict.next_begin_offset < job.queue_offset
             && may_have_read_elsewhere(broker, job) =>
         {
-            adapt_for_slave(verdict, result, job.queue_offset, false, false)
+            let is_master_reachable = false;
+            let corrects_offsets = false;
+            adapt_for_slave(
+                verdict,
+                result,
+                job.queue_offset,
+                is_master_reachable,
+                corrects_offsets,
+            )
         }
         _ => verdict,
     }
@@ -666,6 +701,7 @@ fn adapt_for_slave(
         verdict.next_begin_offset
     };
 
+    // Send a consumer that is not far behind back to the master.
     if is_master_reachable && !result.suggest_pulling_from_slave {
         let code = match result.status {
             GetMessageStatus::Found => verdict.code,
@@ -679,8 +715,9 @@ fn adapt_for_slave(
         };
     }
 
-    // The slave may receive the missing messages later, so the pull waits as it does at the end of
-    // a queue.
+    // The consumer stays on this slave. If its offset is past the slave's copy of the queue, the
+    // missing messages may still be replicated. PULL_NOT_FOUND makes the pull wait for them, as it
+    // does at the end of a queue.
     let should_wait =
         is_outside_queue && !corrects_offsets && result.status != GetMessageStatus::OffsetTooSmall;
     PullVerdict {
@@ -697,31 +734,34 @@ fn adapt_for_slave(
 /// Responds to a pull whose records are in `draft`.
 ///
 /// A small response is finished in the output buffer. A large response is sent directly on the
-/// connection, with records that other responses can share. If there is no room for a large
-/// response, it is discarded, and the pull waits for room.
+/// connection, with records that other responses can share. It needs *room*: its turn on the
+/// connection, and memory. `room` is set if the pull has already waited for both. If there is no
+/// room, the response is discarded, and the pull waits for room and reads again.
 fn answer(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     job: ValidatedPullRequest,
     result: &GetMessageResult,
     mut draft: ResponseDraft<'_>,
-    room: Option<ResponsePermit>,
+    room: Option<ResponseRoom>,
 ) {
-    // A pull that waits for room reads this many bytes from the store again.
+    // Remember the size before the namespace is stripped: if the pull has to wait for room, it
+    // reads this many bytes from the store again.
     let stored_bytes = draft.records_len();
     if let Some(namespace) = &job.namespace {
         draft.strip_namespace(namespace);
     }
     let bytes = draft.records_len();
 
-    // A small response stays in the output buffer.
+    // A small response stays in the output buffer. Under memory pressure the limit is lower, and on
+    // a congested connection only an empty response is then small enough.
     let pool = &broker.node.memory.responses;
-    let needs_no_room = if pool.is_under_pressure() {
-        bytes == 0 || bytes <= SMALL_BYTES && !connection.is_congested()
+    let is_small = if pool.is_under_pressure() {
+        bytes == 0 || (bytes <= SMALL_BYTES && !connection.is_congested())
     } else {
         bytes <= LARGE_BYTES
     };
-    if needs_no_room && room.is_none() {
+    if is_small && room.is_none() {
         return draft.finish(&record_delivery(broker, &job, result, bytes));
     }
 
@@ -734,19 +774,21 @@ fn answer(
         return wait_for_room(broker, connection, job, stored_bytes);
     };
 
-    // Share the records of an identical response, or reserve memory for these records.
+    // Share the records of an identical response, or else reserve memory for these records.
+    // Identical responses end at the same offset of the same queue.
     let shared_buffers = &broker.pools.shared_response_buffers;
-    let key = (Arc::as_ptr(&job.queue) as usize, result.next_begin_offset);
-    let records =
-        if let Some(records) = shared_buffers.find(&key, &draft.out[draft.records_start..]) {
-            draft.discard();
-            records
-        } else if let Some(memory) = reserved_memory.or_else(|| pool.try_reserve(bytes)) {
-            shared_buffers.insert(key, draft.into_records(memory))
-        } else {
-            draft.discard();
-            return wait_for_room(broker, connection, job, stored_bytes);
-        };
+    let records_key = (Arc::as_ptr(&job.queue) as usize, result.next_begin_offset);
+    let records = if let Some(records) =
+        shared_buffers.find(&records_key, &draft.out[draft.records_start..])
+    {
+        draft.discard();
+        records
+    } else if let Some(memory) = reserved_memory.or_else(|| pool.try_reserve(bytes)) {
+        shared_buffers.insert(records_key, draft.into_records(memory))
+    } else {
+        draft.discard();
+        return wait_for_room(broker, connection, job, stored_bytes);
+    };
 
     let mut head = BytesMut::new();
     encode_pull_response(
@@ -758,7 +800,7 @@ fn answer(
 }
 
 /// Records the delivery of `bytes` of records in the statistics, quotas and pull offsets, and
-/// returns the header of the response.
+/// returns the header of the response. A result without messages is counted as a miss.
 fn record_delivery(
     broker: &BrokerState,
     job: &ValidatedPullRequest,
@@ -771,6 +813,9 @@ fn record_delivery(
         suggested_broker_id,
         next_begin_offset,
     } = verdict(broker, job, result);
+
+    // If the response takes the consumer up to a fork of the log, record that it has crossed the
+    // fork.
     forks::advance(broker, job, next_begin_offset);
 
     if result.message_count > 0 {
@@ -779,9 +824,11 @@ fn record_delivery(
             u64::from(result.message_count),
             bytes as u64,
         );
+
         let now = || broker.node.clock.monotonic();
         job.quotas()
             .charge_poll((result.message_count.into(), bytes as u64), now);
+
         broker.metadata.offsets.commit_pull_offset(
             &job.group,
             job.topic.name(),
@@ -789,15 +836,15 @@ fn record_delivery(
             result.next_begin_offset,
         );
     } else {
-        broker.node.stats.get_missed();
+        broker.node.stats.record_empty_pull();
     }
 
     let offsets = (next_begin_offset, result.min_offset, result.max_offset);
-    response(job, code, remark, suggested_broker_id, offsets)
+    response_header(job, code, remark, suggested_broker_id, offsets)
 }
 
 /// Builds the header of the response to a pull.
-fn response<'a>(
+fn response_header<'a>(
     job: &ValidatedPullRequest,
     code: i32,
     remark: &'a str,

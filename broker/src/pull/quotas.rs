@@ -13,8 +13,11 @@ use remoting::Connection;
 use crate::authorization::Principal;
 use crate::request_error::RequestError;
 
-/// Serves a validated pull, after a delay if earlier pulls have used up the quota. A pull that has
-/// been delayed is not delayed again, so that each queue gets its turn.
+/// Serves a validated pull within the quotas of its user, topic and group.
+///
+/// If earlier pulls have used up a quota, the pull is served after a delay. The quota is not
+/// checked again after that delay, so that each queue gets its turn. Fails if the delay would
+/// outlast the client's timeout, or if the quota allows no further connection or waiting poll.
 pub(crate) fn serve_pull(
     broker: &Arc<BrokerState>,
     (connection, connection_permits): (&Arc<Connection>, &ConnectionQuotaPermits),
@@ -25,10 +28,13 @@ pub(crate) fn serve_pull(
     job.user_quota = principal.quota().cloned();
     let quotas = job.quotas();
     let mut delay = Duration::ZERO;
+
     if !quotas.is_empty() {
         quotas.admit_connection(connection_permits)?;
         let max_delay = job.suspend_timeout.unwrap_or_default().max(MAX_DELAY);
         delay = quotas.admit_poll(max_delay, broker.node.clock.monotonic())?;
+
+        // Limit the batch, so that one response cannot exceed the quota by far.
         let max_messages = u32::try_from(quotas.limit(QuotaKind::MessagesOut)).unwrap_or(u32::MAX);
         job.max_bytes = job.max_bytes.min(quotas.limit(QuotaKind::BytesOut));
         job.max_message_count = job.max_message_count.min(max_messages);
@@ -39,6 +45,7 @@ pub(crate) fn serve_pull(
         return Ok(());
     }
 
+    // The delayed pull counts as a waiting poll, and the delay shortens its wait for new messages.
     job.admit_waiting()?;
     job.suspend_timeout = job.suspend_timeout.and_then(|time| time.checked_sub(delay));
     let broker = Arc::clone(broker);

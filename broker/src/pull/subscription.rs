@@ -11,6 +11,7 @@ use broker_core::metadata::topic::{Topic, perm};
 use broker_core::node::role::ReplicaRole;
 use config::broker::BrokerConfig;
 use protocol::body::{SubscriptionData, SubscriptionGroupConfig};
+use protocol::constants::MASTER_ID;
 use protocol::pull::PullHeader;
 use protocol::static_topic::LOGICAL_FIELD;
 use protocol::{RemotingCommand, lite, request_code, response_code};
@@ -36,8 +37,8 @@ const SQL92: &str = "SQL92";
 /// Longest wait that a pull may ask for; clients ask for 15 to 20 s and give up after 30 s.
 const MAX_SUSPEND: Duration = Duration::from_secs(120);
 /// Longest wait of a pull whose offset is ahead of the committed offset because a filter skipped
-/// messages. A push consumer commits past skipped messages only when a pull returns nothing, and
-/// until then they look like a backlog.
+/// messages. A push consumer commits past skipped messages only when a pull returns nothing. Until
+/// then they look like a backlog, so the pull should return soon.
 const MAX_SUSPEND_AFTER_SKIPPED: Duration = Duration::from_secs(1);
 /// The bit in a group's forbidden table that forbids reading (upstream `PermName.INDEX_PERM_READ`).
 pub(crate) const READ_FORBIDDEN_BIT: u32 = 2;
@@ -79,6 +80,7 @@ pub(crate) fn check(
     let group_config = consumable_group(broker, config, group)?;
     let topic = readable_topic(broker, &header.topic)?;
 
+    // For a static topic, the client names a logical queue, which is mapped to a physical one.
     let queue_id = match &topic.config.mapping_detail {
         Some(mapping) => {
             let field = request.header.ext_get(LOGICAL_FIELD);
@@ -106,7 +108,8 @@ pub(crate) fn check(
     let filter = subscription(broker, connection, header, config)?;
     let queue = open_queue(broker, &topic, queue_id)?;
 
-    // The commit must not move the offset past a fork that the consumer has yet to cross.
+    // A master commits the offset that the pull carries. If the consumer has yet to cross a fork of
+    // the log, that offset may come from lost messages, so it is limited to the fork.
     let should_commit = header.sys_flag & flag::COMMIT_OFFSET != 0 && role == ReplicaRole::Master;
     let has_committed_past_end = should_commit && header.commit_offset > queue.max_offset();
     let fork = fork_ahead(broker, connection, principal, header, queue_id);
@@ -123,12 +126,10 @@ pub(crate) fn check(
 
     let suspend_timeout = suspend_timeout(broker, config, header, &filter);
     let suggested_broker_ids = if config.slave_read_enable {
-        (
-            group_config.which_broker_when_consume_slowly,
-            group_config.broker_id,
-        )
+        let id_for_slow_consumer = group_config.which_broker_when_consume_slowly;
+        (id_for_slow_consumer, group_config.broker_id)
     } else {
-        (0, 0)
+        (MASTER_ID, MASTER_ID)
     };
 
     Ok(ValidatedPullRequest {
@@ -168,7 +169,8 @@ fn check_role(
 ) -> Result<(), RequestError> {
     let may_read = match role {
         ReplicaRole::Master => true,
-        // Name servers may show this slave in its master's place.
+        // While the master is gone, name servers may show this slave in its place, so the slave
+        // must serve pulls even without `slaveReadEnable`.
         ReplicaRole::Slave if config.enable_slave_acting_master => {
             config.slave_read_enable || !broker.metadata_sync.is_master_reachable()
         }
@@ -312,7 +314,8 @@ fn fork_ahead(
     )
 }
 
-/// How long the pull may wait for new messages, or `None` if it must be answered at once.
+/// How long the pull may wait for new messages. Returns `None` if it must be answered at once,
+/// because it does not ask to wait, or because `maxLongPolls` pulls are already waiting.
 #[inline]
 fn suspend_timeout(
     broker: &BrokerState,
@@ -326,7 +329,7 @@ fn suspend_timeout(
         } else {
             config.short_polling_time_mills
         };
-        let max_timeout = if has_skipped(broker, header, filter) {
+        let max_timeout = if may_have_skipped_messages(broker, header, filter) {
             MAX_SUSPEND_AFTER_SKIPPED
         } else {
             MAX_SUSPEND
@@ -341,9 +344,13 @@ fn suspend_timeout(
     timeout.filter(|timeout| !timeout.is_zero())
 }
 
-/// Whether messages between the committed offset and the end of the queue may have been skipped by
-/// the filter of a push consumer.
-fn has_skipped(broker: &BrokerState, header: &PullHeader<'_>, filter: &SubscriptionFilter) -> bool {
+/// Whether the filter of a push consumer may have skipped messages between the committed offset and
+/// the offset of this pull.
+fn may_have_skipped_messages(
+    broker: &BrokerState,
+    header: &PullHeader<'_>,
+    filter: &SubscriptionFilter,
+) -> bool {
     let committed_offset = match header.sys_flag & flag::COMMIT_OFFSET {
         0 => 0,
         _ => header.commit_offset,
@@ -367,11 +374,14 @@ pub(crate) fn tag_filter(
     if !is_tag(&subscription.expression_type) {
         return None;
     }
-    registered_tags(broker, subscription).ok()
+    registered_tag_filter(broker, subscription).ok()
 }
 
-/// Adds the subscription from the consumer's heartbeats to a pull that is forwarded, if this broker
-/// would accept the pull. A master that has just started may get no heartbeat for 30 s.
+/// Adds the subscription from the consumer's heartbeats to a pull that is forwarded to the master,
+/// if this broker would accept the pull.
+///
+/// A master that has just started may get no heartbeat for 30 s, and would reject a pull without a
+/// subscription until then.
 pub(crate) fn add_subscription(
     broker: &BrokerState,
     connection: &Connection,
@@ -411,12 +421,19 @@ fn subscription(
             "class filters are not served",
         ));
     }
-    let kind = header.expression_type.as_deref().unwrap_or_default();
-    of_request(broker, config, kind, header.subscription.as_deref())
+    let expression_type = header.expression_type.as_deref().unwrap_or_default();
+    of_request(
+        broker,
+        config,
+        expression_type,
+        header.subscription.as_deref(),
+    )
 }
 
 /// The filter that the group's heartbeats have registered for the topic of a pull. Fails if the
-/// group may not read the topic, or if its subscription is missing or stale.
+/// group may not read the topic, or if its subscription is missing, stale or invalid.
+///
+/// The checks run in upstream's order, which decides the error that a client sees.
 #[inline]
 fn registered_filter(
     broker: &BrokerState,
@@ -447,28 +464,33 @@ fn registered_filter(
             "the consumer's subscription not exist",
         ));
     };
-    if subscription.sub_version < header.sub_version
-        && !members.has_reported_version(connection.id(), &header.topic, header.sub_version)
-    {
+
+    // The registered subscription is stale if the pull has a newer version that no heartbeat
+    // on this connection has reported yet.
+    let is_stale = subscription.sub_version < header.sub_version
+        && !members.has_reported_version(connection.id(), &header.topic, header.sub_version);
+    if is_stale {
         return Err(RequestError::new(
             response_code::SUBSCRIPTION_NOT_LATEST,
             "the consumer's subscription not latest",
         ));
     }
 
-    let kind = &subscription.expression_type;
-    let sql_filter = if is_tag(kind) {
+    let expression_type = &subscription.expression_type;
+    let sql_filter = if is_tag(expression_type) {
         None
     } else {
-        // The heartbeat with this expression succeeded, so only the pull reports that the
-        // expression is invalid (upstream `ConsumerFilterManager.build`).
-        let filter = sql(broker, kind, &subscription.sub_string).map_err(|error| {
-            RequestError::new(response_code::FILTER_DATA_NOT_EXIST, error.remark)
-        })?;
-        check_property_filter_enabled(config, kind)?;
+        // Heartbeats are accepted even with an invalid expression, so the pull has to report the
+        // error (upstream `ConsumerFilterManager.build`).
+        let filter =
+            parse_sql(broker, expression_type, &subscription.sub_string).map_err(|error| {
+                RequestError::new(response_code::FILTER_DATA_NOT_EXIST, error.remark)
+            })?;
+        check_property_filter_enabled(config, expression_type)?;
         Some(filter)
     };
 
+    // With `rejectPullConsumerEnable`, a pull consumer must be a registered member of its group.
     if config.reject_pull_consumer_enable
         && members.is_pull()
         && !members.contains_connection(connection.id())
@@ -481,7 +503,7 @@ fn registered_filter(
 
     match sql_filter {
         Some(filter) => Ok(filter),
-        None => registered_tags(broker, &subscription),
+        None => registered_tag_filter(broker, &subscription),
     }
 }
 
@@ -503,7 +525,7 @@ fn check_not_forbidden(broker: &BrokerState, group: &str, topic: &str) -> Result
 
 /// The filter of a registered subscription by tags. It uses the hashes that the client has
 /// computed, if there are any.
-fn registered_tags(
+fn registered_tag_filter(
     broker: &BrokerState,
     subscription: &SubscriptionData,
 ) -> Result<SubscriptionFilter, RequestError> {
@@ -512,7 +534,7 @@ fn registered_tags(
         || text.len() > MAX_TAG_EXPRESSION_BYTES
         || subscription.code_set.is_empty()
     {
-        return tags(broker, text);
+        return parse_tags(broker, text);
     }
     let hashes = subscription.code_set.iter().map(|c| i64::from(*c));
     Ok(SubscriptionFilter::Tags(hashes.collect()))
@@ -526,13 +548,13 @@ pub(crate) fn of_request(
     expression: Option<&str>,
 ) -> Result<SubscriptionFilter, RequestError> {
     if is_tag(kind) {
-        return tags(broker, expression.unwrap_or(SUBSCRIBE_ALL));
+        return parse_tags(broker, expression.unwrap_or(SUBSCRIBE_ALL));
     }
-    let filter = sql(broker, kind, expression.unwrap_or_default())?;
+    let filter = parse_sql(broker, kind, expression.unwrap_or_default())?;
     check_property_filter_enabled(config, kind).map(|()| filter)
 }
 
-/// Whether an expression type means tags. An empty type does.
+/// Whether an expression of this type filters by tags. An empty type means `TAG`.
 fn is_tag(kind: &str) -> bool {
     kind.is_empty() || kind.eq_ignore_ascii_case(TAG)
 }
@@ -544,11 +566,11 @@ fn parse_failed(reason: impl std::fmt::Display) -> RequestError {
     )
 }
 
-fn tags(broker: &BrokerState, expression: &str) -> Result<SubscriptionFilter, RequestError> {
+fn parse_tags(broker: &BrokerState, expression: &str) -> Result<SubscriptionFilter, RequestError> {
     broker.filters.tags(expression).map_err(parse_failed)
 }
 
-fn sql(
+fn parse_sql(
     broker: &BrokerState,
     kind: &str,
     expression: &str,
@@ -582,5 +604,5 @@ pub(crate) fn check_expression(
         return Ok(());
     }
     check_property_filter_enabled(&broker.node.config(), kind)?;
-    sql(broker, kind, expression).map(|_| ())
+    parse_sql(broker, kind, expression).map(|_| ())
 }

@@ -12,10 +12,10 @@ use store::{BoundaryType, MessageStore, ReadError};
 
 use crate::append::properties::tags_code;
 
-/// Number of queue entries that are read together.
-const UNITS: i64 = 4_096;
-/// The maximum number of queue entries that one search reads. That is 200 MB, and takes well under
-/// the 9 s that the Java tools wait.
+/// The number of queue entries (*units*) that are read together.
+const BATCH_UNITS: i64 = 4_096;
+/// The maximum number of queue entries that one search reads. These are 200 MB, and reading them
+/// takes well under the 9 s that the Java tools wait.
 pub(crate) const MAX_UNITS: i64 = 10_000_000;
 /// The maximum total size of the records that one search returns, as in a search by key. The first
 /// record may exceed it.
@@ -39,8 +39,11 @@ struct TagSearchCursor {
 }
 
 impl MessageQueryByTag<'_> {
-    /// Returns the matching records, newest first. Returns `None` if none was found within
-    /// [`MAX_UNITS`] entries and unscanned entries remain. Blocks.
+    /// Returns the matching records, newest first, up to `max_count` records and [`MAX_BYTES`].
+    /// Returns `None` if the search gives up after [`MAX_UNITS`] entries without a match. Blocks.
+    ///
+    /// Each queue is scanned backwards in batches. The queues are merged by log position, because a
+    /// newer record has a higher position.
     pub(crate) fn run(&self, store: &MessageStore) -> Result<Option<Vec<Bytes>>, ReadError> {
         let mut cursors = self.cursors(store)?;
         // The log positions of the scanned entries that have the hash of the tag, highest first.
@@ -50,12 +53,14 @@ impl MessageQueryByTag<'_> {
         let mut scanned_count = 0;
 
         loop {
+            // Choose the queue whose unscanned entries may be the newest.
             cursors.retain(|cursor| !cursor.unscanned_queue_offsets.is_empty());
             let newest_cursor = cursors
                 .iter_mut()
                 .max_by_key(|cursor| cursor.end_phy_offset);
 
-            // Take the candidates that are newer than every unscanned entry.
+            // Read the candidates that are newer than every unscanned entry: no later batch can
+            // contain a match that belongs before them.
             let unscanned_end = newest_cursor
                 .as_ref()
                 .map_or(0, |cursor| cursor.end_phy_offset);
@@ -76,6 +81,8 @@ impl MessageQueryByTag<'_> {
                 }
             }
 
+            // Scan another batch, unless all queues are exhausted or the search has reached its
+            // limit.
             let Some(cursor) = newest_cursor else {
                 return Ok(Some(records));
             };
@@ -86,8 +93,8 @@ impl MessageQueryByTag<'_> {
         }
     }
 
-    /// Scans the last [`UNITS`] unscanned entries of a queue, and adds the log positions of those
-    /// with the hash of the tag to `candidates`. Returns the number of scanned entries.
+    /// Scans the last [`BATCH_UNITS`] unscanned entries of a queue, and adds the log positions of
+    /// those with the hash of the tag to `candidates`. Returns the number of scanned entries.
     fn scan_batch(
         &self,
         store: &MessageStore,
@@ -95,7 +102,7 @@ impl MessageQueryByTag<'_> {
         candidates: &mut BinaryHeap<i64>,
     ) -> Result<i64, ReadError> {
         let unscanned = &mut cursor.unscanned_queue_offsets;
-        let first_offset = (unscanned.end - UNITS).max(unscanned.start);
+        let first_offset = (unscanned.end - BATCH_UNITS).max(unscanned.start);
         let count = unscanned.end - first_offset;
         let batch_len = usize::try_from(count).unwrap_or(0);
         let units =
@@ -105,14 +112,17 @@ impl MessageQueryByTag<'_> {
         let tag_hash = tags_code(self.tag);
         let previous_end = cursor.end_phy_offset;
         for (position, _, unit_hash) in units {
-            // If retention has moved the start of the queue, the batch may repeat scanned entries.
+            // If retention has moved the start of the queue, the batch begins later than requested.
+            // Skip the entries that an earlier batch has already covered.
             if position >= previous_end {
                 continue;
             }
-            // Entries that only fill a gap have the position 0.
+
+            // Move the cursor back to this entry, unless the entry only fills a gap (position 0).
             if position > 0 {
                 cursor.end_phy_offset = cursor.end_phy_offset.min(position);
             }
+
             if unit_hash == tag_hash && position.unsigned_abs() < self.end_phy_offset {
                 candidates.push(position);
             }
@@ -136,8 +146,8 @@ impl MessageQueryByTag<'_> {
         queues.into_iter().map(cursor).collect()
     }
 
-    /// Reads the record at this position of the log. Returns `None` if it is gone, or if its tag is
-    /// another one with the same hash.
+    /// Reads the record at this position of the log. Returns `None` if the record is gone, or if it
+    /// has a different tag with the same hash.
     fn read(&self, store: &MessageStore, position: i64) -> Result<Option<Bytes>, ReadError> {
         let bytes = u64::try_from(position).map_or(Ok(None), |at| store.record_at_known(at))?;
         Ok(bytes.filter(|bytes| {

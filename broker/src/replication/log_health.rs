@@ -37,10 +37,11 @@ impl CommitLogHealthSample {
 pub(crate) struct CommitLogHealthMonitor {
     /// The longest time until written data is flushed.
     max_flush_delay: Duration,
-    /// A log that has accepted nothing for this long counts as full.
+    /// A log that has been at its append limits for this long counts as stalled.
     stall_timeout: Duration,
-    full_since: Option<Instant>,
+    at_limit_since: Option<Instant>,
     flushed_offset: u64,
+    /// When the flushed offset last advanced, or there was nothing to flush.
     flushed_at: Instant,
 }
 
@@ -50,23 +51,23 @@ impl CommitLogHealthMonitor {
         Self {
             max_flush_delay: Duration::from_millis(u64::try_from(thorough).unwrap_or(0)),
             stall_timeout: stall_timeout(settings.election_timeout.duration()),
-            full_since: None,
+            at_limit_since: None,
             flushed_offset: 0,
             flushed_at: now,
         }
     }
 
-    /// Whether the log accepts appends.
+    /// Whether the log accepts appends. Returns false in three cases:
     ///
-    /// It does not while the disk is full. A log that has only reached one of its own limits,
-    /// because the disk is slower than the producers, usually recovers quickly and so gets
-    /// `stall_timeout`. A log whose background flushes hang is rejected too, because it will soon
-    /// accept nothing.
+    /// - The disk is full.
+    /// - The log has been at one of its append limits for `stall_timeout`. Shorter periods are
+    ///   normal when the disk is slower than the producers.
+    /// - A background flush hangs, so the log will soon accept nothing.
     pub(crate) fn accepts_appends(&mut self, log: CommitLogHealthSample, now: Instant) -> bool {
-        self.full_since = if log.is_below_append_limits {
+        self.at_limit_since = if log.is_below_append_limits {
             None
         } else {
-            self.full_since.or(Some(now))
+            self.at_limit_since.or(Some(now))
         };
         if log.flushed_offset >= log.written_offset || log.flushed_offset != self.flushed_offset {
             self.flushed_offset = log.flushed_offset;
@@ -74,7 +75,7 @@ impl CommitLogHealthMonitor {
         }
 
         let is_stalled = self
-            .full_since
+            .at_limit_since
             .is_some_and(|since| now - since >= self.stall_timeout);
         let is_flush_stuck = now - self.flushed_at >= self.max_flush_delay + FLUSH_STALL;
         log.writable && !is_stalled && !is_flush_stuck

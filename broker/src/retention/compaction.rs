@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal};
+use broker_core::service::{NextStep, Service, ServiceWakeupSignal};
 use broker_core::stored_message::copy_of;
 use protocol::message::MessageRecordView;
 use runtime::sync::Mutex;
@@ -32,8 +32,8 @@ const TRIES: usize = 1_000;
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// How long to wait for the log to be flushed.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
-/// Below this disk usage, a quarter of the log is prepared for deletion at a time, so that the
-/// compacted topics are read less often.
+/// While the disk usage is below this ratio, a quarter of the log is prepared for deletion at a
+/// time, instead of one file. The compacted topics then have to be scanned less often.
 const LOW_DISK_USAGE: f64 = 0.7;
 
 /// The pause after the whole log was copied for little gain. Without it, records would be copied
@@ -79,10 +79,11 @@ struct LowYieldBackoff {
 }
 
 impl LowYieldBackoff {
-    /// Records that `deletable` bytes can be deleted after `copied` bytes were copied. Once a whole
-    /// log of `log_bytes` bytes has been processed, begins a pause if more than three quarters of it were
-    /// copied.
-    fn note(&mut self, deletable: u64, copied: u64, log_bytes: u64, now: Duration) {
+    /// Records that `deletable` bytes can be deleted after `copied` bytes were copied.
+    ///
+    /// Once the deletable bytes add up to a whole log of `log_bytes` bytes, the totals are reset. A
+    /// pause then begins if more than three quarters of those bytes had to be copied.
+    fn record(&mut self, deletable: u64, copied: u64, log_bytes: u64, now: Duration) {
         self.deletable_bytes += deletable;
         self.copied_bytes += copied;
         if self.deletable_bytes >= log_bytes {
@@ -94,7 +95,7 @@ impl LowYieldBackoff {
         }
     }
 
-    fn pauses(&self, now: Duration) -> bool {
+    fn is_paused(&self, now: Duration) -> bool {
         self.pause_until.is_some_and(|until| now < until)
     }
 }
@@ -123,12 +124,13 @@ impl Service for CompactionWorker {
         &self.0.signal
     }
 
-    fn step(&mut self) -> ServiceNextStepSchedule {
+    fn step(&mut self) -> NextStep {
         self.0.step();
-        // A slave's wait for its master may have consumed the wake-up.
+        // On a slave, `wait_for_master` may have consumed the wake-up for a new request. So check
+        // for a request instead of relying on the signal.
         match self.0.progress.lock().expiring_file_end_phy_offset {
-            Some(_) => ServiceNextStepSchedule::Again,
-            None => ServiceNextStepSchedule::Idle,
+            Some(_) => NextStep::Again,
+            None => NextStep::Idle,
         }
     }
 }
@@ -197,6 +199,9 @@ impl CompactionService {
 
     /// Prepares a prefix of the log for deletion: every key with a record in the prefix then has a
     /// newer record after it, or is deleted. The prefix reaches at least to `min_end`.
+    ///
+    /// Fails with [`CompactionError::Full`] while compaction is paused because it frees too little
+    /// of a nearly full disk.
     fn release(&self, min_end: u64) -> Result<DeletableLogPrefix, CompactionError> {
         let BrokerState {
             store,
@@ -210,10 +215,17 @@ impl CompactionService {
         let copied_before = self.copied_bytes.load(Ordering::Relaxed);
 
         let has_disk_room = store.stats().commit_log_disk_ratio < LOW_DISK_USAGE;
-        if !has_disk_room && self.low_yield_backoff.lock().pauses(node.clock.monotonic()) {
+        if !has_disk_room
+            && self
+                .low_yield_backoff
+                .lock()
+                .is_paused(node.clock.monotonic())
+        {
             return Err(CompactionError::Full);
         }
 
+        // With room for the copies, prepare a quarter of the log in whole files, so that the topics
+        // are scanned less often.
         let mut end_phy_offset = if has_disk_room {
             let quarter = log_start + log_bytes / 4;
             min_end.max(quarter - quarter % store.segment_size())
@@ -221,6 +233,7 @@ impl CompactionService {
             min_end
         };
 
+        // Each queue may shorten the prefix, but not below `min_end`.
         let table = metadata.topics.snapshot();
         for topic in table.iter().filter(|topic| topic.is_compacted) {
             for queue_id in store.queues_of(topic.name()) {
@@ -229,13 +242,14 @@ impl CompactionService {
             }
         }
 
+        // On a nearly full disk, track whether the copying is worthwhile.
         if !has_disk_room {
             let copied = self.copied_bytes.load(Ordering::Relaxed) - copied_before;
             let deletable = end_phy_offset.saturating_sub(log_start);
             let now = node.clock.monotonic();
             self.low_yield_backoff
                 .lock()
-                .note(deletable, copied, log_bytes, now);
+                .record(deletable, copied, log_bytes, now);
         }
 
         // The newer records must be on disk before the older ones are deleted.
@@ -249,8 +263,8 @@ impl CompactionService {
         }
     }
 
-    /// Prepares the log up to `target_end` for deletion, as far as this queue is concerned. Returns the
-    /// position up to which it may be deleted.
+    /// Prepares the log up to `target_end` for deletion, as far as this queue is concerned. Returns
+    /// the position up to which it may be deleted.
     ///
     /// A master copies the records that must be kept. A slave waits for its master's copies, but
     /// settles for a position below `target_end` if that is at least `min_end`.
@@ -266,24 +280,26 @@ impl CompactionService {
             ..
         } = &*self.state;
 
+        // A scan holds a limited number of keys, so the outer loop goes through the queue in parts.
+        // The inner loop repeats until every key of the part has a record after `target_end`.
         let mut queue_offset = queue.min_offset();
         loop {
             let epoch = acks.epoch();
             let mut scan = store
                 .newest_records(queue, queue_offset, target_end, self.signal.stop_flag())
-                .map_err(|error| self.failure(error))?;
+                .map_err(|error| self.scan_error(error))?;
 
             loop {
                 let is_master = self.state.node.is_master();
-                // The scan sees only the appends made since it was created, so earlier appends must
-                // be visible first.
+                // `catch_up` reads only visible records, so a master first waits until its appends
+                // are visible. Otherwise it could copy a record that is already superseded.
                 if is_master && !self.state.wait_written(store.appended_offset(), epoch) {
                     return Err(CompactionError::InDoubt);
                 }
-                let remaining = scan
+                let keys_to_copy = scan
                     .catch_up(self.signal.stop_flag())
-                    .map_err(|error| self.failure(error))?;
-                if remaining == 0 {
+                    .map_err(|error| self.scan_error(error))?;
+                if keys_to_copy == 0 {
                     break;
                 }
 
@@ -293,8 +309,8 @@ impl CompactionService {
                 }
 
                 // A slave may delete the files before the oldest record that still lacks a copy.
-                let lowest = scan.min_phy_offset().unwrap_or(target_end);
-                let deletable_end = lowest - lowest % store.segment_size();
+                let oldest_uncopied = scan.min_phy_offset().unwrap_or(target_end);
+                let deletable_end = oldest_uncopied - oldest_uncopied % store.segment_size();
                 if deletable_end >= min_end {
                     return Ok(deletable_end);
                 }
@@ -310,7 +326,8 @@ impl CompactionService {
         }
     }
 
-    fn failure(&self, error: store::StoreError) -> CompactionError {
+    /// Converts the error of a scan. Stopping the service aborts a scan, which is not a failure.
+    fn scan_error(&self, error: store::StoreError) -> CompactionError {
         if self.is_stopped() {
             CompactionError::Stopped
         } else {
@@ -318,10 +335,11 @@ impl CompactionService {
         }
     }
 
-    /// Waits for a while on a slave that lacks its master's copies. Returns false if it has to give
-    /// up.
+    /// Waits for a while on a slave that lacks its master's copies. Returns false if the slave has
+    /// to give up, because the service stops or the store has no background threads.
     fn wait_for_master(&self) -> bool {
-        // Without threads, nothing arrives during a step.
+        // Without background threads, no copies can arrive while this step runs, so waiting is
+        // useless.
         if !self.state.store.config().spawns_background_threads {
             return false;
         }
@@ -329,7 +347,11 @@ impl CompactionService {
         !self.is_stopped()
     }
 
-    /// Appends a copy of each record of the scan that has no newer record.
+    /// Appends a copy of each record of the scan that has no newer record, in batches. Damaged
+    /// records are dropped.
+    ///
+    /// `epoch` is the ack epoch at the start of the scan. If it has changed, the copies may be
+    /// lost, and this fails.
     fn copy(
         &self,
         queue: &Arc<ConsumeQueue>,
@@ -344,6 +366,8 @@ impl CompactionService {
             let (batch, others) = rest.split_at(batch_len(rest));
             rest = others;
 
+            // Read the batch into `bytes`. Each record gets its range in there, or `None` if it is
+            // unreadable.
             bytes.clear();
             let positions: Vec<(u64, u32)> = batch
                 .iter()
@@ -380,6 +404,9 @@ impl CompactionService {
 
     /// Appends copies of the records that are still the newest of their key. Returns the end of the
     /// log after that.
+    ///
+    /// The store responds with `Busy` if it has no capacity, or if a producer has superseded one of
+    /// the records meanwhile. Each attempt therefore filters the records again.
     fn append(
         &self,
         queue: &Arc<ConsumeQueue>,
@@ -461,14 +488,17 @@ mod tests {
         const SECOND: Duration = Duration::from_secs(1);
         let mut gain = LowYieldBackoff::default();
         for _ in 0..4 {
-            gain.note(25, 10, 100, SECOND);
+            gain.record(25, 10, 100, SECOND);
         }
-        assert!(!gain.pauses(SECOND), "most of the log was other messages");
+        assert!(
+            !gain.is_paused(SECOND),
+            "most of the log was other messages"
+        );
         for n in 0..4 {
-            assert!(!gain.pauses(SECOND), "{n}");
-            gain.note(25, 24, 100, SECOND);
+            assert!(!gain.is_paused(SECOND), "{n}");
+            gain.record(25, 24, 100, SECOND);
         }
-        assert!(gain.pauses(SECOND));
-        assert!(!gain.pauses(SECOND + PAUSE_IF_FULL));
+        assert!(gain.is_paused(SECOND));
+        assert!(!gain.is_paused(SECOND + PAUSE_IF_FULL));
     }
 }

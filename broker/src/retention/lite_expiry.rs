@@ -26,16 +26,18 @@ pub(crate) struct LiteTopicExpiryScanner {
     scan_cursors: Vec<(String, usize)>,
     /// Removals that are appended to the log, but whose queues may still have offsets and leases.
     removals: Vec<PendingLightQueueRemoval>,
-    /// The epoch of the pending acknowledgements in which `removals` were appended.
+    /// The ack epoch in which `removals` were appended. If it changes, they may have been lost.
     pending_ack_table_epoch: u64,
 }
 
 impl LiteTopicExpiryScanner {
-    /// Does a limited part of the work, and never waits for the log.
+    /// Finishes the confirmed removals, and scans a limited number of queues for expired ones.
+    /// Never waits for the log.
     pub(crate) fn step(&mut self, broker: &BrokerState) {
         let ack_epoch = broker.pending_send_acks.epoch();
         if !broker.state_log.is_writer() || ack_epoch != self.pending_ack_table_epoch {
-            // Queues whose removal is not finished continue with their old offsets.
+            // This broker is not the master, or its pending removals may be lost, so start over.
+            // The queues of those removals keep their old offsets.
             *self = Self {
                 pending_ack_table_epoch: ack_epoch,
                 ..Self::default()
@@ -55,6 +57,8 @@ impl LiteTopicExpiryScanner {
         let store = &broker.store;
         let is_confirmed =
             |last: &PendingLightQueueRemoval| last.removal_end_phy_offset <= store.confirm_offset();
+
+        // Removals are confirmed in order, so it is enough to check the last one.
         if !self.removals.last().is_some_and(is_confirmed) {
             return Ok(());
         }
@@ -63,12 +67,13 @@ impl LiteTopicExpiryScanner {
             .removals
             .iter()
             .flat_map(PendingLightQueueRemoval::names);
-        // A queue that has received a message since its removal continues with its old offsets.
+        // Leave out the queues that a new message has recreated since their removal: they keep
+        // their offsets and leases.
         let removed_queues: Vec<&str> = names.filter(|q| store.light_queue(q).is_none()).collect();
         let removed_set: HashSet<&str> = removed_queues.iter().copied().collect();
 
-        // Leases are removed both before and after the offsets: a lease can commit an offset, and a
-        // pop in between can create leases from an offset.
+        // Remove the leases both before and after the offsets. Before, because a lease could commit
+        // an offset again. After, because a pop in between could create a lease from an old offset.
         let remove_leases = || {
             let mut ended_leases = Vec::new();
             broker.pop_leases.remove_queues(|group, queue, _| {
@@ -76,7 +81,8 @@ impl LiteTopicExpiryScanner {
                 ended_leases.extend(is_removed.then(|| (queue.to_owned(), group.to_owned())));
                 is_removed
             });
-            // A message that has just arrived may wait for the end of such a lease.
+            // A message that has just arrived may be blocked by a removed lease, so wake its
+            // consumers.
             for (queue, group) in ended_leases {
                 broker.wake_consumers(&queue, &group);
             }
@@ -95,7 +101,8 @@ impl LiteTopicExpiryScanner {
 
     /// Continues the search for expired queues, and appends their removal to the log.
     fn search(&mut self, broker: &BrokerState) -> Result<(), PutError> {
-        // Each removal would make a new master restart loading the leases, for which all pops wait.
+        // Wait until the previous removals are finished. Also wait until a new master has loaded
+        // the leases: each removal would restart that load, and all pops wait for it.
         if !self.removals.is_empty() || !broker.pop_leases.is_loaded() {
             return Ok(());
         }
@@ -106,12 +113,13 @@ impl LiteTopicExpiryScanner {
             .serving_consumers_since
             .get_or_insert_with(|| clock.monotonic());
         let min_ttl = Duration::from_millis(config.min_lite_ttl.unsigned_abs());
-        // After an outage or a restore, all queues may look expired before a consumer could read
-        // them.
+        // After an outage or a restore, all queues may look expired. Give consumers `min_ttl` to
+        // read them before any is removed.
         if clock.monotonic().saturating_sub(serving_since) < min_ttl {
             return Ok(());
         }
 
+        // Begin a new search if the last one is finished and the interval has passed.
         let interval = Duration::from_millis(config.lite_ttl_check_interval.unsigned_abs());
         let is_due = |last: Duration| clock.monotonic().saturating_sub(last) >= interval;
         if self.scan_cursors.is_empty() && self.last_scan_at.is_none_or(is_due) {
@@ -120,6 +128,8 @@ impl LiteTopicExpiryScanner {
             self.scan_cursors = parents.map(|parent| (parent, 0)).collect();
         }
 
+        // Scan one page of a parent's queues at a time. A parent with more pages is pushed back
+        // with its next cursor.
         let mut expired = Vec::new();
         for _ in 0..PAGES_PER_STEP {
             let Some((parent, cursor)) = self.scan_cursors.pop() else {
@@ -149,7 +159,8 @@ impl LiteTopicExpiryScanner {
             }
         }
 
-        // If the log rejects a removal, the next search finds the remaining queues again.
+        // Each removal record takes as many queues as fit into it. If the log rejects one, the next
+        // search finds the remaining queues again.
         let mut rest = &expired[..];
         while !rest.is_empty() {
             let removal = broker.state_log.remove_lite_queues(rest)?;

@@ -33,7 +33,7 @@ use store::{AppendPriority, AppendResult, PutError, PutMessage, TIMER_TOPIC, Tag
 
 use super::quotas::{self, SendNotAppendedReason, SendThrottleMode};
 use crate::append::delivery_time::{
-    DeliveryTimeLimits, RecallHandle, TIMER_PROPERTIES, delivery_slot_ms, set_target,
+    DeliveryTimeLimits, RecallHandle, TIMER_PROPERTIES, delivery_slot_ms, set_timer_target,
 };
 use crate::append::half_message;
 use crate::append::inner::{append, queue_of, system_topic};
@@ -90,8 +90,8 @@ impl AccessControlledRequest for ProducerSendRequest<'_> {
 /// The result for a message that was appended but is not written yet.
 pub(crate) struct AppendedMessage<'a> {
     pub(crate) topic: ResolvedTopic<'a>,
-    /// Whether the name servers knew the topic before the append. If not, the topic's record may
-    /// come after the message in the log.
+    /// Whether the name servers knew the topic before the append. If not, the topic is new, and the
+    /// state record that creates it may come after the message in the log.
     pub(crate) was_topic_known_to_namesrv: bool,
     pub(crate) queue_id: i32,
     pub(crate) appended: AppendResult,
@@ -180,7 +180,8 @@ impl PutMessageBuffers {
     }
 }
 
-/// A topic from the snapshot, or one that was just created.
+/// A topic from the appender's snapshot of the topic table (`Known`), or from elsewhere (`Made`):
+/// usually one that was just created.
 pub(crate) enum ResolvedTopic<'a> {
     Known(&'a Arc<Topic>),
     Made(Arc<Topic>),
@@ -220,8 +221,9 @@ impl<'a> MessageAppender<'a> {
         Ok(stored)
     }
 
-    /// Checks that the broker and the topic accept this request. Returns the topic and the queue
-    /// id.
+    /// Checks that the broker and the topic accept this request, and creates the topic if it is
+    /// missing and may be created. Returns the topic and the queue id, which is random if the
+    /// request has a negative one.
     #[inline]
     fn check(
         &self,
@@ -230,14 +232,15 @@ impl<'a> MessageAppender<'a> {
     ) -> Result<(ResolvedTopic<'a>, i32), RequestError> {
         let header = request.header;
         if let Err(error) = self.broker.accepts_sends() {
-            // A master that lacks slaves rejects sends immediately, so that clients use other
-            // groups.
+            // `is_not_master` lets the send wait for the next master. It stays false on a master
+            // that only lacks slaves, so that clients are rejected at once and use other groups.
             return Err(RequestError {
                 is_not_master: !is_serving_master(self.broker),
                 ..error.into()
             });
         }
 
+        // Limit the bytes that wait for a response, for the whole broker and for this connection.
         let connection_bytes =
             i64::try_from(request.connection_in_flight_bytes).unwrap_or(i64::MAX);
         if self.broker.pending_send_acks.bytes_in_flight() > self.config.max_in_flight_bytes
@@ -271,10 +274,11 @@ impl<'a> MessageAppender<'a> {
         };
 
         if request.body.len() > usize::try_from(self.config.max_message_size).unwrap_or(0) {
-            return Err(self.illegal());
+            return Err(self.too_large());
         }
-        // Java consumers of 4.x fail on an empty message, and lose the others in the same response.
-        // In a compacted topic, an empty message deletes a key.
+        // Reject an empty body: Java consumers of 4.x fail on it, and lose the other messages in
+        // the same response. Compacted topics are exempt, because there an empty message deletes a
+        // key.
         if request.body.is_empty() && !topic.is_compacted {
             return Err(RequestError::new(
                 response_code::MESSAGE_ILLEGAL,
@@ -284,8 +288,9 @@ impl<'a> MessageAppender<'a> {
         Ok((topic, queue_id))
     }
 
-    /// Completes the properties of a single message, and appends it to its topic or to the system
-    /// topic in which it has to wait.
+    /// Completes the properties of a single message, and appends it. A message that was retried too
+    /// often goes to the dead-letter topic. A delayed, timer or half message goes to the system
+    /// topic in which it waits.
     fn put_one(
         &self,
         scratch: &mut PutMessageBuffers,
@@ -294,6 +299,9 @@ impl<'a> MessageAppender<'a> {
         queue_id: i32,
     ) -> Result<AppendedMessage<'a>, RequestError> {
         let header = request.header;
+
+        // Copy the properties to the scratch buffer. `scanned` holds flags, and the ranges of the
+        // properties that are needed below.
         let properties = &mut scratch.properties;
         properties.clear();
         let layout = header.append_properties(properties);
@@ -306,9 +314,11 @@ impl<'a> MessageAppender<'a> {
             check_key(&properties[scanned.keys.clone()])?;
         }
 
+        // Choose the topic and the queue to which the message is finally delivered.
         let (topic, queue_id, is_dead_letter) = match self.dead_letter(request)? {
             Some(dead_letters) => (ResolvedTopic::Made(dead_letters), 0, true),
-            // The queue is the priority, whatever the client chose (upstream 5.4 and newer).
+            // A message with a priority goes to the queue with that number, whichever queue the
+            // client chose (upstream 5.4 and newer).
             None => match scanned.priority {
                 Some(priority) => {
                     let highest = topic.config.write_queue_nums - 1;
@@ -329,7 +339,7 @@ impl<'a> MessageAppender<'a> {
             scanned = self.choose_light_queues(request, &topic, properties)?;
         }
 
-        // Complete the properties. Each change invalidates the scanned ranges.
+        // Complete the properties. Each change invalidates the ranges in `scanned`, so scan again.
         debug_assert!(scanned.has_reserved_property || !has_broker_properties(properties));
         let needs_rewrite = scanned.has_reserved_property
             || scanned.has_delivery_time
@@ -346,12 +356,15 @@ impl<'a> MessageAppender<'a> {
         }
         properties.extend_from_slice(&self.broker.node.added_message_properties());
 
+        // A timer message gets more properties later, so leave room for them.
         let reserved_bytes = timer_slot.map_or(0, |_| TIMER_PROPERTY_BYTES);
         if properties.len() + reserved_bytes > MAX_PROPERTIES_BYTES {
-            return Err(self.illegal());
+            return Err(self.too_large());
         }
 
-        // A message that has to wait is stored in a system topic instead of its own.
+        // A message that has to wait is stored in a system topic instead of its own. The schedule
+        // topic has one queue for each delay level, and its entries hold the delay instead of a tag
+        // hash.
         let text_at = |range: Range<usize>| plain_text(&properties[range]);
         let waiting_topic;
         let (stored_topic, stored_queue_id, tags_code) = if delay_level > 0 {
@@ -395,7 +408,7 @@ impl<'a> MessageAppender<'a> {
         let appended = self.append(&[message])?;
 
         // A half message is counted for its real topic only when it is committed.
-        self.count(
+        self.record_stats(
             if is_half_message {
                 stored_topic
             } else {
@@ -404,10 +417,11 @@ impl<'a> MessageAppender<'a> {
             &appended,
         );
         let handle = self.producer_handle(&topic, handling, unique_key);
-        Ok(self.stored(topic, queue_id, scanned.skips_store_wait, appended, handle))
+        Ok(self.build_result(topic, queue_id, scanned.skips_store_wait, appended, handle))
     }
 
-    /// Decides whether a single message is a half message, is delayed, or waits for a delivery time.
+    /// Decides whether a single message is a half message, is delayed, or waits for a delivery
+    /// time.
     #[inline]
     fn choose_handling(
         &self,
@@ -456,7 +470,7 @@ impl<'a> MessageAppender<'a> {
         topic: &Topic,
         queue_id: i32,
     ) -> Result<(), RequestError> {
-        // Properties are removed before others are added.
+        // Remove the reserved properties first, because some of them are added below.
         if scanned.has_reserved_property {
             strip_broker_properties(properties)?;
         }
@@ -480,7 +494,7 @@ impl<'a> MessageAppender<'a> {
             half_message::prepare(properties, topic.name(), queue_id);
         }
         if let Some(slot) = handling.timer_slot {
-            set_target(properties, topic.name(), queue_id, slot);
+            set_timer_target(properties, topic.name(), queue_id, slot);
         }
         Ok(())
     }
@@ -506,7 +520,7 @@ impl<'a> MessageAppender<'a> {
             let recall = RecallHandle {
                 topic: topic.name().to_owned(),
                 broker_name: self.broker.node.name().to_owned(),
-                // As in upstream, the handle contains a time within the slot.
+                // As in upstream, the handle contains a time within the slot, not the slot's start.
                 delivery_timestamp_ms: slot + 1,
                 unique_key: unique_key.to_owned(),
             };
@@ -520,8 +534,9 @@ impl<'a> MessageAppender<'a> {
 
     /// Decides which light queues a message enters, and returns a new scan of its properties.
     ///
-    /// Only the broker names the queue of a lite topic: a consumed message that is sent again must
-    /// not re-enter its lite topic.
+    /// Only the broker may name the queue of a lite topic. So if the producer's list of light
+    /// queues names one, or the topic has lite topics, that list is dropped. Otherwise a consumed
+    /// message that is sent again would re-enter its lite topic.
     #[inline(never)]
     fn choose_light_queues(
         &self,
@@ -536,6 +551,7 @@ impl<'a> MessageAppender<'a> {
             self.check_light_queues(request, properties)?;
         }
 
+        // A message for a lite topic enters that lite topic's queue.
         if let Some(name_bytes) = find_property(properties, lite::LITE_TOPIC_PROPERTY)
             && topic.is_lite_parent
             && !name_bytes.is_empty()
@@ -546,7 +562,8 @@ impl<'a> MessageAppender<'a> {
             })?;
             let queue = lite::queue_name(topic.name(), name);
 
-            // Move the new property to the front, because the store looks for it only there.
+            // Append the property and rotate it to the front, because the store looks for it only
+            // there.
             let other_bytes = properties.len();
             push_property(properties, lite::QUEUES_PROPERTY, queue.as_bytes());
             properties.rotate_left(other_bytes);
@@ -591,7 +608,10 @@ impl<'a> MessageAppender<'a> {
         slot.map_err(|_| RequestError::illegal_delivery_time(limits.max_delay_ms))
     }
 
-    /// Checks all messages of a batch, and appends them together.
+    /// Checks all messages of a batch, and appends them together to one queue. If any message is
+    /// illegal, the whole batch is rejected.
+    ///
+    /// The request's body holds the encoded messages, each with its own flag, body and properties.
     fn put_batch(
         &self,
         scratch: &mut PutMessageBuffers,
@@ -602,14 +622,16 @@ impl<'a> MessageAppender<'a> {
         let header = request.header;
         self.check_batch_header(header)?;
 
-        // The messages inherit some of the properties of the batch itself.
+        // The messages inherit some of the properties in the request header. The buffer is only
+        // borrowed to extract those.
         let buffer = &mut scratch.properties;
         buffer.clear();
         header.append_properties(buffer);
         let inherited = inheritable(buffer);
         buffer.clear();
 
-        // Collect the final properties of all messages in one buffer.
+        // Collect the final properties of all messages in the buffer, one message after the other.
+        // The ranges in `scanned` are relative to the start of each message's properties.
         let mut entries: SmallVec<[BatchEntry<'_>; 16]> = SmallVec::new();
         for decoded in batch_messages(request.body) {
             let message =
@@ -635,10 +657,11 @@ impl<'a> MessageAppender<'a> {
             close_properties(buffer);
 
             if !inherited.is_empty() {
-                // Without this limit, a small request could grow to gigabytes.
+                // Every message gets a copy of the inherited properties. Without a limit on their
+                // total size, a small request could grow to gigabytes.
                 let max_bytes = usize::try_from(self.config.max_message_size).unwrap_or(0);
                 if inherited.len() * entries.len() > max_bytes {
-                    return Err(self.illegal());
+                    return Err(self.too_large());
                 }
                 inherit(buffer, message.properties, &inherited);
             }
@@ -650,7 +673,7 @@ impl<'a> MessageAppender<'a> {
             buffer.extend_from_slice(&self.broker.node.added_message_properties());
 
             if buffer.len() - start > MAX_PROPERTIES_BYTES {
-                return Err(self.illegal());
+                return Err(self.too_large());
             }
             entries.push(BatchEntry {
                 flag: message.flag,
@@ -663,6 +686,7 @@ impl<'a> MessageAppender<'a> {
             return Err(illegal_batch("the batch is empty"));
         }
 
+        // The buffer is complete, so the messages can now borrow their properties from it.
         let queue = queue_of(self.broker, &topic, queue_id).map_err(|e| self.map_put_error(&e))?;
         let text = plain_text(buffer)?;
         let mut messages: SmallVec<[PutMessage<'_>; 16]> = SmallVec::with_capacity(entries.len());
@@ -688,8 +712,8 @@ impl<'a> MessageAppender<'a> {
         let skips_store_wait = entries.iter().all(|entry| entry.scanned.skips_store_wait);
         let appended = self.append(&messages)?;
         drop(messages);
-        self.count(&topic, &appended);
-        Ok(self.stored(topic, queue_id, skips_store_wait, appended, None))
+        self.record_stats(&topic, &appended);
+        Ok(self.build_result(topic, queue_id, skips_store_wait, appended, None))
     }
 
     /// Checks the request header of a batch.
@@ -704,8 +728,8 @@ impl<'a> MessageAppender<'a> {
             return Err(illegal_batch("batch request does not support retry group"));
         }
 
-        // The property TRAN_MSG is ignored: a message of a committed transaction still has it when a
-        // consumer sends it again.
+        // Only `sysFlag` marks a batch as transactional. The property TRAN_MSG does not, because a
+        // message of a committed transaction still has it when a consumer sends the message again.
         if header.sys_flag & TRANSACTION_BITS != 0 {
             self.allows_transactions()?;
             return Err(illegal_batch(
@@ -733,7 +757,8 @@ impl<'a> MessageAppender<'a> {
             return Err(illegal_batch("a message of the batch has no body"));
         }
 
-        // A delay level takes precedence over a delivery time, as for a single message.
+        // A delay level takes precedence over a delivery time, as for a single message. A message
+        // that has already waited, or is already due, is not delayed.
         let is_delayed = if scanned.delay_level > 0 {
             !has_waited(properties)
         } else {
@@ -757,9 +782,12 @@ impl<'a> MessageAppender<'a> {
         strip_broker_properties(&mut properties)?;
 
         if scanned.is_transactional {
-            // This property would begin a transaction when a consumer sends the message again.
+            // Left in place, this property would begin a transaction when a consumer sends the
+            // message again.
             remove_property(&mut properties, property::TRAN_MSG);
         }
+
+        // The delay has already passed, or `check_batch_message` would have rejected the message.
         if scanned.delay_level > 0 {
             remove_property(&mut properties, "DELAY");
             remove_properties(&mut properties, TIMER_PROPERTIES);
@@ -776,7 +804,7 @@ impl<'a> MessageAppender<'a> {
     }
 
     /// Adds appended messages to the statistics of this topic.
-    fn count(&self, topic: &Topic, appended: &AppendResult) {
+    fn record_stats(&self, topic: &Topic, appended: &AppendResult) {
         let bytes: u64 = appended.records.iter().map(|r| u64::from(r.size)).sum();
         let messages = appended.records.len() as u64;
         let stats = &self.broker.node.stats;
@@ -784,7 +812,7 @@ impl<'a> MessageAppender<'a> {
     }
 
     /// Builds the result for an appended message, with the durability that its response waits for.
-    fn stored(
+    fn build_result(
         &self,
         topic: ResolvedTopic<'a>,
         queue_id: i32,
@@ -808,7 +836,10 @@ impl<'a> MessageAppender<'a> {
         }
     }
 
-    /// The topic of the message. It is created if it does not exist and may be created.
+    /// Resolves the topic of the request, and checks that producers may send to it.
+    ///
+    /// It is an existing topic, a light queue, a topic that is created from the request's default
+    /// topic, or a retry topic that is created for an existing group.
     fn destination(
         &self,
         request: &Authorized<ProducerSendRequest<'_>>,
@@ -823,6 +854,7 @@ impl<'a> MessageAppender<'a> {
         };
 
         if let Some(topic) = self.topics.get(name) {
+            // As in upstream, a read-only broker rejects only ordered topics here.
             if !perm::is_writable(self.config.broker_permission) && topic.config.order {
                 return Err(self.forbidden());
             }
@@ -852,14 +884,16 @@ impl<'a> MessageAppender<'a> {
             unit_mode: header.unit_mode,
         };
         let topics = &self.broker.metadata.topics;
-        let room_check = topics.check_room(self.config, [name]);
-        if room_check.is_ok() {
-            let created = topics.create_in_send(params, request.principal().address());
+        let topic_limit_check = topics.check_room(self.config, [name]);
+        if topic_limit_check.is_ok() {
+            let created = topics.create_from_template(params, request.principal().address());
             if let Some(topic) = created.map_err(|e| self.map_put_error(&e))? {
                 return Ok(ResolvedTopic::Made(topic));
             }
         }
 
+        // A group's retry topic is created even if automatic creation is off or the topic limit is
+        // reached.
         if let Some(group) = name.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) {
             self.retry_group(group)?;
             let topic = topics
@@ -868,7 +902,8 @@ impl<'a> MessageAppender<'a> {
             return Ok(ResolvedTopic::Made(topic));
         }
 
-        room_check?;
+        // Report the topic limit if that is what prevented the creation.
+        topic_limit_check?;
         Err(RequestError::new(
             response_code::TOPIC_NOT_EXIST,
             format!("topic[{name}] not exist, apply first please!"),
@@ -885,7 +920,8 @@ impl<'a> MessageAppender<'a> {
         self.broker.metadata.groups.find(group).ok_or_else(absent)
     }
 
-    /// The dead-letter topic, if the message was retried too often.
+    /// If the message is a retry that has exceeded its group's maximum, returns the group's
+    /// dead-letter topic, which is created if necessary. Returns `None` for any other message.
     fn dead_letter(
         &self,
         request: &Authorized<ProducerSendRequest<'_>>,
@@ -932,11 +968,16 @@ impl<'a> MessageAppender<'a> {
         }
     }
 
-    /// Whether a message that is marked as part of a transaction is a half message.
+    /// Whether a message with a transaction mark, either the property `TRAN_MSG` or a bit of
+    /// `sysFlag`, is a half message. Fails if transactions are disabled, or if only `sysFlag` has
+    /// the mark.
     ///
-    /// Clients before 4.6.1 keep the mark on messages that they send to a retry topic. A committed
-    /// message that a consumer sends again keeps it too, and stock clients then set `sysFlag`. Such
-    /// a message begins a new transaction only if `PGROUP` does not name another producer's group.
+    /// The mark can be a leftover in two cases:
+    ///
+    /// - Clients before 4.6.1 keep it on messages that they send to a retry topic.
+    /// - A committed message that a consumer sends again keeps `TRAN_MSG`, and stock clients then
+    ///   set `sysFlag` too. Such a message begins a new transaction only if its `PGROUP` is absent
+    ///   or names the sender's group.
     #[cold]
     fn is_half_message(
         &self,
@@ -948,9 +989,10 @@ impl<'a> MessageAppender<'a> {
         let begins_transaction = is_prepared
             && find_property(properties, property::PGROUP)
                 .is_none_or(|group| group == header.producer_group.to_cow().as_bytes());
-        if scanned.is_transactional
-            && (header.reconsume_times > 0 || (!begins_transaction && was_half_message(properties)))
-        {
+        let has_leftover_mark = scanned.is_transactional
+            && (header.reconsume_times > 0
+                || (!begins_transaction && was_half_message(properties)));
+        if has_leftover_mark {
             return Ok(false);
         }
 
@@ -968,7 +1010,7 @@ impl<'a> MessageAppender<'a> {
     }
 
     /// The error for a message whose body or properties are too large.
-    fn illegal(&self) -> RequestError {
+    fn too_large(&self) -> RequestError {
         let limit = self.config.max_message_size;
         RequestError::new(
             response_code::MESSAGE_ILLEGAL,
@@ -992,7 +1034,7 @@ impl<'a> MessageAppender<'a> {
             PutError::Busy(_) => busy(),
             PutError::MessageTooLarge { .. }
             | PutError::TopicTooLong(_)
-            | PutError::PropertiesTooLong(_) => self.illegal(),
+            | PutError::PropertiesTooLong(_) => self.too_large(),
             PutError::TooManyLightQueues(_) => {
                 RequestError::new(response_code::LMQ_QUOTA_EXCEEDED, error.to_string())
             }
@@ -1002,8 +1044,11 @@ impl<'a> MessageAppender<'a> {
 }
 
 /// Waits until a topic that a send has just created is logged and registered with the name servers,
-/// as upstream does. Returns the log position that the response must also wait for, or `None` if
-/// the message is stored but a crash could lose its topic.
+/// as upstream does.
+///
+/// Returns the log position after the topic's record, for which the response must wait too. Returns
+/// `None` if the topic could not be logged: the message is then stored, but a crash could lose its
+/// topic.
 pub(crate) async fn wait_for_new_topic(broker: &Arc<BrokerState>, topic: &Topic) -> Option<u64> {
     // The topic's record may come after the message in the log.
     let end = broker

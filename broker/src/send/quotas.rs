@@ -71,7 +71,11 @@ pub(crate) fn refuse_waiting_send(
     refusal
 }
 
-/// Charges a send to its quotas. Returns how long its response has to be delayed.
+/// Charges a send to its quotas, and slows it down as its [`SendThrottleMode`] says.
+///
+/// Returns how long the response must be delayed, which is zero except with `DelayedResponse`.
+/// Fails with `Deferred` if the caller must wait and repeat the send, and with `Refused` if the
+/// wait would be too long or the quota allows no further connection.
 #[inline]
 pub(super) fn admit_send(
     broker: &BrokerState,
@@ -93,6 +97,8 @@ pub(super) fn admit_send(
         1
     };
     let bytes = request.body.len() + request.header.properties.raw().len();
+
+    // A send that must not be rejected may wait for any time.
     let max_delay = match request.throttle_mode {
         SendThrottleMode::Oneway | SendThrottleMode::RestOfBatch => Duration::MAX,
         SendThrottleMode::Deferred { waited_ms } => {

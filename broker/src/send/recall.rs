@@ -71,7 +71,9 @@ pub(crate) async fn recall(
     Ok(recalled.msg_id)
 }
 
-/// The address of the master that has the message, if it is another one.
+/// The address of the master to which the request must be forwarded. Returns `None` if this broker
+/// handles the request: the message is its own, the request was already forwarded, the handle is
+/// invalid, or the master is unknown.
 async fn owning_master(broker: &BrokerState, request: &RecallRequest) -> Option<String> {
     let handle = RecallHandle::decode(&request.handle)?;
     if handle.broker_name == broker.node.name() || request.is_forwarded {
@@ -80,7 +82,8 @@ async fn owning_master(broker: &BrokerState, request: &RecallRequest) -> Option<
     master_of(broker, &handle.topic, &handle.broker_name).await
 }
 
-/// Recalls a message that this broker has stored. Blocks until the recall is durable.
+/// Recalls a message that this broker has stored, by appending a recall record, and returns the
+/// message's id. Blocks until the record is durable.
 fn recall_here(broker: &Arc<BrokerState>, request: &RecallRequest) -> Result<String, RequestError> {
     let config = broker.node.config();
     if !config.recall_message_enable {
@@ -113,8 +116,8 @@ fn recall_here(broker: &Arc<BrokerState>, request: &RecallRequest) -> Result<Str
         ));
     }
 
-    // The recall record has the delivery time of the message, so both are in the same timer slot,
-    // and the message is not delivered.
+    // The recall record has the delivery time of the message, so both land in the same timer slot.
+    // When the slot is due, the record cancels the message.
     let properties = recall_properties(request, &handle);
     let epoch = broker.pending_send_acks.epoch();
     let stored = put_message(

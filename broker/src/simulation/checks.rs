@@ -405,7 +405,7 @@ impl History {
     fn has_leases(&self) -> bool {
         self.master().state.pop_leases.all().iter().any(|leases| {
             let queues = &leases.lock().unwrap().queues;
-            queues.values().any(|queue| queue.batches() > 0)
+            queues.values().any(|queue| queue.batch_count() > 0)
         })
     }
 }

@@ -359,7 +359,7 @@ fn a_disconnected_pop_passes_its_wakeup_to_the_next_waiter() {
     let mut response = master.connection.request(request);
     assert!(environment.poll(&mut response).is_none());
     let suspended_polls = &master.state.suspended_polls;
-    while suspended_polls.waiting_pops(POP_GROUP, TOPICS[0], -1) == 0 {
+    while suspended_polls.waiting_pop_count(POP_GROUP, TOPICS[0], -1) == 0 {
         environment.runtime.block_on(tokio::task::yield_now());
     }
     let next = suspended_polls.register_pop(SuspendedPopCriteria {

@@ -201,9 +201,9 @@ impl History {
             if let Some(topic_leases) = broker.pop_leases.find(group, queue)
                 && let Some(leases) = topic_leases.lock().unwrap().queues.get(&PopQueueId::LITE)
             {
-                next = match leases.batches() {
+                next = match leases.batch_count() {
                     0 => next.max(leases.next_pop_offset()),
-                    _ if leases.is_taken(self.now_ms()) => i64::MAX,
+                    _ if leases.has_unexpired_lease(self.now_ms()) => i64::MAX,
                     _ => leases.committable_offset(),
                 };
             }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::node::BrokerLifecyclePhase;
 use broker_core::node::store_config::store_config;
-use broker_core::service::ServiceNextStepSchedule;
+use broker_core::service::NextStep;
 use config::broker::{BrokerRole, FlushDiskType};
 use config::key::RedactedString;
 use futures::FutureExt as _;
@@ -285,10 +285,10 @@ impl SimulatedBroker {
         }
 
         assert!(
-            !matches!(next, Some(ServiceNextStepSchedule::Retry(_))),
+            !matches!(next, Some(NextStep::Retry(_))),
             "{step:?} has failed"
         );
-        next == Some(ServiceNextStepSchedule::Again)
+        next == Some(NextStep::Again)
     }
 
     /// Saves everything, as before an orderly stop.

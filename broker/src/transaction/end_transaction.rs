@@ -32,15 +32,17 @@ impl AccessControlledRequest for EndTransactionRequest {
         request_code::END_TRANSACTION
     }
 
-    /// The half message's own topic is checked when it has been read.
+    /// The topic that the request names, if any. The real topic of the half message is checked
+    /// later, once that message has been read.
     fn resources(&self) -> AclResources<'_> {
         let named = self.topic.as_deref().filter(|topic| !topic.is_empty());
         named.map(publish_resource).into_iter().collect()
     }
 }
 
-/// Appends the decision if the half message is in memory, as it usually is. The caller must write
-/// the log. `None` means that the caller must continue with [`end_from_disk`].
+/// Appends the decision if the half message is in memory, as it usually is. Returns what the
+/// response must wait for, and the caller must then write the log. Returns `None` if a disk read is
+/// needed: the caller must continue with [`end_from_disk`].
 pub(crate) fn end_in_memory(
     appender: &MessageAppender<'_>,
     request: &Authorized<EndTransactionRequest>,
@@ -56,7 +58,8 @@ pub(crate) fn end_in_memory(
 
     let position = u64::try_from(request.phy_offset).map_err(|_| not_found())?;
     if request.decision == TransactionDecision::Unknown {
-        // The request is only acknowledged, as in upstream. The producer will be asked later.
+        // The producer has not decided, so store nothing and only acknowledge the request, as
+        // upstream does. A later check asks the producer again.
         return Ok(Some(DurabilityRequirement::nothing(broker)));
     }
 

@@ -22,7 +22,7 @@ use store::{AppendResult, PutError};
 use super::op_queue::logged_state;
 use crate::append::half_message::{HalfMessage, TransactionDecision, op_properties};
 use crate::append::inner::{
-    BrokerProducedMessage, append_inner, copy_of, of_broker, own_topic, system_topic,
+    BrokerProducedMessage, append_inner, copy_of, of_broker, on_demand_topic, system_topic,
 };
 use crate::append::properties::scan;
 use crate::request_error::RequestError;
@@ -38,25 +38,28 @@ pub(crate) struct PendingDecision {
 impl MessageAppender<'_> {
     /// Commits a half message or rolls it back. A repeated decision changes nothing.
     ///
-    /// If only the op queue knows whether the decision is a repetition, the queue is read if
-    /// `may_block` is set; otherwise `None` is returned.
+    /// The table of half messages knows only the recent decisions. For an older message the op
+    /// queue must be read; if `may_block` is not set, `None` is returned instead.
     pub(super) fn end_transaction(
         &self,
         half: &HalfMessage<'_>,
         decision: TransactionDecision,
         may_block: bool,
     ) -> Result<Option<PendingDecision>, RequestError> {
+        // Finish the transaction in the table first, so that only one of several concurrent
+        // decisions is appended.
         let table = &self.broker.half_messages;
         let half_queue_end = || self.broker.store.max_offset(TRANS_HALF_TOPIC, 0);
         let outcome = match table.finish(half.offset, half_queue_end()) {
-            FinishHalfMessageOutcome::Forgotten if may_block => {
+            FinishHalfMessageOutcome::TooOld if may_block => {
                 match logged_state(self.broker, half.offset)? {
-                    HalfMessageState::Finished => FinishHalfMessageOutcome::Already,
+                    HalfMessageState::Finished => FinishHalfMessageOutcome::AlreadyFinished,
                     HalfMessageState::Moved => {
                         table.finish_undecided(half.offset, half_queue_end())
                     }
-                    // Apache's broker or an acting slave has made a copy that does not refer to
-                    // this original.
+                    // The message is too old for the table, so it was replaced, yet no op message
+                    // says so. Apache's broker or an acting slave has made a copy that does not
+                    // refer to this original, and a commit of both would deliver the message twice.
                     HalfMessageState::Open => {
                         return Err(RequestError::system_error(
                             "this half message was replaced by a copy: only the answer to a check counts",
@@ -68,16 +71,18 @@ impl MessageAppender<'_> {
         };
 
         let undo = match outcome {
-            FinishHalfMessageOutcome::Forgotten => return Ok(None),
-            FinishHalfMessageOutcome::Now(undo) => undo,
+            FinishHalfMessageOutcome::TooOld => return Ok(None),
+            FinishHalfMessageOutcome::Finished(undo) => undo,
             FinishHalfMessageOutcome::NoSuchMessage => {
                 return Err(RequestError::system_error("no such half message"));
             }
             // The first decision may not be on disk yet, so this response also waits for the log.
-            FinishHalfMessageOutcome::Already => {
-                return Ok(Some(self.ended(false, self.broker.store.appended_offset())));
+            FinishHalfMessageOutcome::AlreadyFinished => {
+                return Ok(Some(
+                    self.pending_decision(false, self.broker.store.appended_offset()),
+                ));
             }
-            FinishHalfMessageOutcome::NotKnown => {
+            FinishHalfMessageOutcome::NotLoaded => {
                 return Err(RequestError::new(
                     response_code::SYSTEM_BUSY,
                     "the half messages are being read from the log",
@@ -85,6 +90,8 @@ impl MessageAppender<'_> {
             }
         };
 
+        // Append the decision. If that fails, reopen the transaction, so that it can be decided
+        // again.
         let result = self.store_decision(half, decision);
         match (&result, decision) {
             (Err(_), _) => table.undo_finish(undo),
@@ -111,6 +118,8 @@ impl MessageAppender<'_> {
         let scanned = scan(properties.as_bytes());
         let mut messages: SmallVec<[BrokerProducedMessage<'_>; 4]> = SmallVec::new();
 
+        // Only a commit delivers a message. Its topic must exist, and must not have been deleted
+        // and recreated since the half message was stored.
         let real_topic = match decision {
             TransactionDecision::Commit => {
                 let Some(topic) = self.topics.get(half.real_topic) else {
@@ -126,7 +135,7 @@ impl MessageAppender<'_> {
 
         if let Some(topic) = real_topic {
             messages.push(BrokerProducedMessage {
-                queue_id: topic.queue_now(half.queue_id),
+                queue_id: topic.existing_queue_id(half.queue_id),
                 sys_flag: record.sys_flag & !sys_flag::TRANSACTION_MASK
                     | sys_flag::TRANSACTION_COMMIT,
                 prepared_transaction_offset: record.physical_offset,
@@ -141,13 +150,14 @@ impl MessageAppender<'_> {
             let stats = &broker.node.stats;
             stats.put(topic.stats(stats), 1, record_info.size.into());
         }
-        Ok(self.ended(scanned.skips_store_wait, appended.end_phy_offset))
+        Ok(self.pending_decision(scanned.skips_store_wait, appended.end_phy_offset))
     }
 
     /// Chooses how durable a decision must be before the response: as durable as a normal message.
-    /// The response also waits for a missing slave, because for END_TRANSACTION,
-    /// SLAVE_NOT_AVAILABLE means that the broker is not the master.
-    fn ended(&self, skips_store_wait: bool, end_phy_offset: u64) -> PendingDecision {
+    ///
+    /// Where a send would respond with SLAVE_NOT_AVAILABLE, a decision waits for the missing slave
+    /// instead. For END_TRANSACTION, that code would mean that the broker is not the master.
+    fn pending_decision(&self, skips_store_wait: bool, end_phy_offset: u64) -> PendingDecision {
         let is_referenced = true;
         let level = match self.broker.send_ack_level(
             self.config,
@@ -187,7 +197,7 @@ fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-/// Where an open half message is copied to.
+/// Why an open half message is copied, which also decides where the copy goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HalfMessageMoveReason {
     /// To the end of the half queue, because its producer is being asked. Holds the number of
@@ -201,7 +211,7 @@ pub(super) enum HalfMessageMoveReason {
 }
 
 /// Appends copies of half messages to their new queues, with op messages that mark the old ones as
-/// moved. The result starts with one record for each copy.
+/// moved. In the result, record `i` is the copy for `moves[i]`, and the op messages follow.
 pub(super) fn move_half_messages(
     broker: &BrokerState,
     moves: &[(HalfMessage<'_>, HalfMessageMoveReason)],
@@ -212,17 +222,19 @@ pub(super) fn move_half_messages(
         .iter()
         .any(|(_, reason)| *reason == HalfMessageMoveReason::GiveUp);
     let max_time_topic = if has_give_up {
-        Some(own_topic(broker, TRANS_CHECK_MAX_TIME_TOPIC)?)
+        Some(on_demand_topic(broker, TRANS_CHECK_MAX_TIME_TOPIC)?)
     } else {
         None
     };
 
+    // The messages borrow their properties and op bodies, so build those first.
     let properties: Vec<Cow<'_, str>> = moves
         .iter()
         .map(|(half, reason)| match reason {
             HalfMessageMoveReason::Check(times) => lossy(half.copied_properties(Some(*times))),
             HalfMessageMoveReason::Forward => lossy(half.copied_properties(None)),
-            // The copy refers to its original, so that it cannot be resumed after a late decision.
+            // Let the copy refer to its original, so that it cannot be resumed after a late
+            // decision. If that makes the properties too long, keep them unchanged.
             HalfMessageMoveReason::GiveUp => match half.copied_properties(None) {
                 copied if copied.len() <= MAX_PROPERTIES_BYTES => lossy(copied),
                 _ => String::from_utf8_lossy(half.record.properties),
@@ -270,13 +282,16 @@ pub(crate) fn resume(
     let mut half = HalfMessage::of(record)
         .filter(|half| !half.producer_group.is_empty())
         .ok_or_else(|| resume_failed("it is no half message"))?;
+
+    // A message that was given up has an offset in another topic. In the half queue, it is known by
+    // the offset of its original, if it records one.
     let is_in_half_queue = record.topic == TRANS_HALF_TOPIC.as_bytes();
     if !is_in_half_queue {
         half.offset.queue_offset = half.offset.original_queue_offset;
     }
 
-    // Finish the old half message first. Otherwise the producer could commit both it and the new
-    // copy.
+    // Finish the old half message first, if its offset is known. Otherwise the producer could
+    // commit both it and the new copy.
     let has_known_offset = is_in_half_queue
         || record
             .property(property::TRAN_PREPARED_QUEUE_OFFSET)
@@ -285,8 +300,8 @@ pub(crate) fn resume(
         let table = &broker.half_messages;
         let half_queue_end = || broker.store.max_offset(TRANS_HALF_TOPIC, 0);
         let outcome = match table.finish(half.offset, half_queue_end()) {
-            FinishHalfMessageOutcome::Forgotten => match logged_state(broker, half.offset)? {
-                HalfMessageState::Finished => FinishHalfMessageOutcome::Already,
+            FinishHalfMessageOutcome::TooOld => match logged_state(broker, half.offset)? {
+                HalfMessageState::Finished => FinishHalfMessageOutcome::AlreadyFinished,
                 _ => table.finish_undecided(half.offset, half_queue_end()),
             },
             outcome => outcome,
@@ -295,11 +310,11 @@ pub(crate) fn resume(
             FinishHalfMessageOutcome::NoSuchMessage => {
                 return Err(resume_failed("it is no half message"));
             }
-            FinishHalfMessageOutcome::Now(undo) => Some(undo),
-            FinishHalfMessageOutcome::Already => {
+            FinishHalfMessageOutcome::Finished(undo) => Some(undo),
+            FinishHalfMessageOutcome::AlreadyFinished => {
                 return Err(resume_failed("its transaction has ended"));
             }
-            FinishHalfMessageOutcome::NotKnown | FinishHalfMessageOutcome::Forgotten => {
+            FinishHalfMessageOutcome::NotLoaded | FinishHalfMessageOutcome::TooOld => {
                 return Err(resume_failed(
                     "the half messages are being read from the log",
                 ));
@@ -309,6 +324,8 @@ pub(crate) fn resume(
         None
     };
 
+    // Append the copy, with op messages if an old half message was finished above. If the append
+    // fails, reopen the old half message.
     let append_copy = || {
         let half_topic = system_topic(broker, TRANS_HALF_TOPIC)?;
         let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
@@ -356,8 +373,8 @@ impl OpMessages {
         }
     }
 
-    /// The op message for a half message that was copied. It names only the last copy, so that a
-    /// late decision for the original still takes effect.
+    /// The op message for a half message that was copied. It marks only that message as moved, and
+    /// not its original, so that a late decision for the original still takes effect.
     fn of_moved(half: &HalfMessage<'_>, check_times: i32) -> Self {
         let mut ops = Self::new(half, HalfMessageState::Moved, check_times);
         ops.bodies.truncate(1);

@@ -15,8 +15,8 @@ use crate::request_error::RequestError;
 /// Number of queue entries that are read together.
 const UNITS: usize = 1_024;
 
-/// The positions of a topic's records, from this offset of its only queue. The caller must stop at
-/// an error.
+/// Iterates over the log positions of a topic's records, from offset `from` of its only queue. The
+/// caller must stop at the first error, because the iterator would repeat the failed read.
 pub(super) fn positions<'a>(
     store: &'a MessageStore,
     topic: &'static str,
@@ -37,8 +37,11 @@ pub(super) fn positions<'a>(
     })
 }
 
-/// The offset of the first op message that can refer to this half message or a later one. A failed
-/// read can only make the result lower.
+/// The offset of the first op message that can refer to this half message or a later one. An op
+/// message always comes after its half message in the log.
+///
+/// A failed read can only make the result lower, which is safe: the caller then reads more op
+/// messages than necessary.
 pub(super) fn first_op_after(store: &MessageStore, half_offset: i64) -> i64 {
     let position_at = |topic, offset| {
         let units = store.query_consume_queue(topic, 0, offset, 1).ok()?;
@@ -51,6 +54,8 @@ pub(super) fn first_op_after(store: &MessageStore, half_offset: i64) -> i64 {
         return high;
     }
 
+    // If the half message is unreadable or deleted, its position is unknown, so any op message may
+    // refer to it.
     let Some(half_position) = position_at(TRANS_HALF_TOPIC, half_offset) else {
         return low;
     };
@@ -97,7 +102,8 @@ pub(super) fn logged_state(
     );
     for entry in ops {
         let position = entry.map_err(|_| unreadable())?;
-        // Decisions that are not confirmed yet are in the table of half messages.
+        // Stop at the unconfirmed part of the log, whose decisions are in the table of half
+        // messages.
         if position >= store.confirm_offset() {
             break;
         }
@@ -105,11 +111,14 @@ pub(super) fn logged_state(
         let Some(bytes) = store.record_at_known(position).map_err(|_| unreadable())? else {
             return Err(unreadable());
         };
-        // The table is unloaded when this broker stops being master.
+        // The table is unloaded when this broker stops being master. The log may then be truncated,
+        // so the record cannot be trusted.
         if !broker.half_messages.is_loaded() {
             return Err(unreadable());
         }
 
+        // A decision about the message or its original is final. After a move, keep searching,
+        // because a decision may still follow.
         let op = MessageRecordView::parse(&bytes).map_err(|_| unreadable())?;
         for (offset, state) in op_states(&op) {
             if state == HalfMessageState::Finished

@@ -20,7 +20,7 @@ use broker_core::BrokerState;
 use broker_core::client::GrpcClientSession;
 use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::metadata::topic::{TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC};
-use broker_core::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal};
+use broker_core::service::{NextStep, Service, ServiceWakeupSignal};
 use broker_core::transaction::{
     FinishHalfMessageOutcome, HalfMessageOffsets, HalfMessageTableLoader,
     TransactionConsumerOffsets, TransactionQueueEnds,
@@ -50,18 +50,18 @@ const BATCH_MESSAGES: usize = 64;
 const BATCH_BYTES: usize = 1 << 20;
 /// If this many half messages follow an open one, it is copied to the end of the queue, so that the
 /// committed offsets can move past it.
-const MAX_BEHIND: i64 = 200_000;
+const MAX_FOLLOWING_MESSAGES: i64 = 200_000;
 /// Maximum number of half messages whose check immunity time is cached. Further ones are read from
 /// the log in every round.
-const MAX_IMMUNE: usize = 1 << 20;
+const MAX_CACHED_IMMUNITIES: usize = 1 << 20;
 /// Pause after an error.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Pause for each request that was sent. A Java producer answers them one after the other, and
 /// drops requests if more than 2,000 are waiting (`checkRequestHoldMax`).
 const PAUSE_PER_CHECK: Duration = Duration::from_micros(200);
-/// If a producer has more unread bytes than this, another one of its group is asked, or the
-/// producer is asked in the next round.
-const MAX_UNREAD: usize = 16 << 20;
+/// A producer whose connection has this many unsent bytes is too busy to be asked. Another producer
+/// of its group is asked instead, or the check waits for the next round.
+const MAX_UNSENT_BYTES: usize = 16 << 20;
 
 /// How long to wait until copies of half messages are on disk.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -69,9 +69,11 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// the committed offsets to pass a finished half message.
 pub(crate) const ADVANCES_TO_PASS: usize = 3;
 
-/// Whether this part of the log has no half message that may be open, judging by the committed
-/// offset, which slaves know too. If it has one, a master schedules copying the open ones to the
-/// end of the log.
+/// Whether this part of the log may be deleted, because it has no half message that may be open.
+///
+/// All half messages before the committed offset are finished or moved, and slaves know that offset
+/// too. If the part has a later half message, a master schedules copying the open ones to the end
+/// of the log.
 pub(crate) fn can_release(broker: &BrokerState, log: &Range<u64>) -> bool {
     let committed = broker.metadata.offsets.query(GROUP, TRANS_HALF_TOPIC, 0);
     let Ok(entries) =
@@ -106,7 +108,7 @@ struct TransactionCheckImmunity {
 type CheckImmunityByHalfOffset = HashMap<i64, TransactionCheckImmunity>;
 
 /// What the thread keeps between two calls of [`TransactionCheckService::step`].
-struct TransactionCheckWorkerState {
+struct CheckWorkerState {
     immune_half_messages: CheckImmunityByHalfOffset,
     /// When producers were last asked, on the monotonic clock.
     last_check_at: Duration,
@@ -118,7 +120,7 @@ struct TransactionCheckWorkerState {
 struct TransactionCheckWorker {
     service: TransactionCheckService,
     destination: DueMessageDestination,
-    state: TransactionCheckWorkerState,
+    state: CheckWorkerState,
 }
 
 impl Service for TransactionCheckWorker {
@@ -126,7 +128,7 @@ impl Service for TransactionCheckWorker {
         self.service.state.half_messages.signal()
     }
 
-    fn step(&mut self) -> ServiceNextStepSchedule {
+    fn step(&mut self) -> NextStep {
         match &self.destination {
             DueMessageDestination::OwnLog => self.service.step(&mut self.state),
             DueMessageDestination::OtherMasters(others) => self
@@ -149,7 +151,7 @@ impl TransactionCheckService {
     }
 
     pub(crate) fn service(self, destination: DueMessageDestination) -> impl Service {
-        let state = TransactionCheckWorkerState {
+        let state = CheckWorkerState {
             immune_half_messages: CheckImmunityByHalfOffset::new(),
             last_check_at: self.state.node.clock.monotonic(),
             is_remote_escape_failing: false,
@@ -165,27 +167,29 @@ impl TransactionCheckService {
         self.state.half_messages.signal().is_stopped()
     }
 
-    /// One step on a master: loads the table if necessary, checks the open transactions if a round
-    /// is due, serves retention, and commits the offsets.
-    fn step(&self, worker: &mut TransactionCheckWorkerState) -> ServiceNextStepSchedule {
+    /// One step on a master: loads the table of half messages if necessary, checks the open
+    /// transactions if a round is due, frees the log file that retention waits for, and commits the
+    /// offsets.
+    fn step(&self, worker: &mut CheckWorkerState) -> NextStep {
         let clock = &self.state.node.clock;
         let table = &self.state.half_messages;
         if !self.state.state_log.is_writer() {
-            // A slave may have handed the open transactions to another master.
-            return ServiceNextStepSchedule::Retry(RETRY_AFTER);
+            // Wait until this master has recovered its slaves' progress and writes the state log: a
+            // slave may have handed the open transactions to another master.
+            return NextStep::Retry(RETRY_AFTER);
         }
 
         if !table.is_loaded() {
             worker.immune_half_messages.clear();
-            // First wait until everything that was received from the previous master is in its
-            // queues.
+            // The table is loaded from the queues, so first wait until everything that was received
+            // from the previous master is in them.
             let store = &self.state.store;
             let acks = &self.state.pending_send_acks;
             let is_complete = self
                 .state
                 .wait_written(store.appended_offset(), acks.epoch());
-            if !is_complete || !self.take_over_from_rocksdb() || !self.read_queues() {
-                return ServiceNextStepSchedule::Retry(RETRY_AFTER);
+            if !is_complete || !self.take_over_from_rocksdb() || !self.load_table() {
+                return NextStep::Retry(RETRY_AFTER);
             }
         }
 
@@ -206,12 +210,15 @@ impl TransactionCheckService {
         self.advance();
 
         let until_next_round = (worker.last_check_at + interval).saturating_sub(clock.monotonic());
-        ServiceNextStepSchedule::After(until_next_round.min(ADVANCE_INTERVAL))
+        NextStep::After(until_next_round.min(ADVANCE_INTERVAL))
     }
 
-    /// Reads the states of the half messages from the two queues. Returns false if that was
-    /// interrupted, or a read has failed.
-    fn read_queues(&self) -> bool {
+    /// Loads the table of half messages from the half queue and the op queue. Returns false if that
+    /// was interrupted, or a read has failed.
+    ///
+    /// A half message that an acting slave has sent to another master ("escaped") counts as
+    /// finished. A master also records that with op messages.
+    fn load_table(&self) -> bool {
         let BrokerState {
             store,
             metadata,
@@ -220,7 +227,8 @@ impl TransactionCheckService {
         } = &*self.state;
         let generation = half_messages.invalidate();
 
-        let committed = |topic| {
+        // Begin at the committed offsets, clamped to the queues: everything before them is settled.
+        let committed_offset = |topic| {
             let min = store.min_offset(topic, 0);
             let max = store.max_offset(topic, 0);
             metadata
@@ -231,13 +239,14 @@ impl TransactionCheckService {
                 .max(min)
         };
         let start_offsets = TransactionConsumerOffsets {
-            half: committed(TRANS_HALF_TOPIC),
-            op: committed(TRANS_OP_HALF_TOPIC),
+            half: committed_offset(TRANS_HALF_TOPIC),
+            op: committed_offset(TRANS_OP_HALF_TOPIC),
         };
         let half_end = store.max_offset(TRANS_HALF_TOPIC, 0);
         let mut loader = HalfMessageTableLoader::new(start_offsets, half_end);
 
-        // Start at the earliest op message that may matter: the two offsets are not committed
+        // Start at the earliest op message that may refer to an unsettled or escaped half message.
+        // The committed op offset alone may be too far ahead: the two offsets are not committed
         // together, and Apache's broker commits them by its own rule.
         let escaped_starts = half_messages
             .escaped_offsets()
@@ -254,18 +263,19 @@ impl TransactionCheckService {
             .flat_map(|range| loader.finish_escaped(range))
             .collect();
 
-        // Log the half messages that a slave has sent to other masters. If there are any, the table
-        // must be read again and is not published yet, because that would wake the waiting
-        // decisions.
+        // Append op messages for the escaped half messages that were still open. If there are any,
+        // load the table again instead of publishing it, because publishing would wake the
+        // decisions that wait for it.
         if !self.is_stopped() && self.state.state_log.is_writer() {
             match self.log_escaped(&escaped) {
                 Ok(()) if escaped.is_empty() => half_messages.forget_escaped(),
                 Ok(()) => {
-                    // The op messages also finish the originals of copies, so they are read, too.
+                    // The new op messages also finish the originals of copies, which `loader` does
+                    // not know yet.
                     half_messages.forget_escaped();
                     let epoch = self.state.pending_send_acks.epoch();
                     return self.state.wait_written(store.appended_offset(), epoch)
-                        && self.read_queues();
+                        && self.load_table();
                 }
                 Err(error) => {
                     tracing::warn!(%error, "after a restart, transactions that a slave has handed over may be delivered twice");
@@ -273,12 +283,12 @@ impl TransactionCheckService {
             }
         }
 
-        let is_read = !self.is_stopped() && half_messages.replace(loader, generation);
-        if is_read {
+        let is_loaded = !self.is_stopped() && half_messages.replace(loader, generation);
+        if is_loaded {
             let open = half_messages.count(half_end);
             tracing::debug!(open, from = start_offsets.half, "read the half messages");
         }
-        is_read
+        is_loaded
     }
 
     /// Feeds the op messages from this offset on into `loader`, until the service stops. Returns
@@ -297,7 +307,7 @@ impl TransactionCheckService {
                 && let Ok(op) = MessageRecordView::parse(&bytes)
             {
                 for (offset, half_state) in op_states(&op) {
-                    loader.op(offset, half_state);
+                    loader.apply_op(offset, half_state);
                 }
             }
         }
@@ -317,21 +327,25 @@ impl TransactionCheckService {
         Ok(())
     }
 
-    /// Finishes an open half message if its topic was deleted, because a copy would come after the
-    /// deletion in the log. Returns whether the topic was deleted.
+    /// Finishes an open half message if its topic was deleted. Returns whether the topic was
+    /// deleted. `end` is the end of the half queue.
+    ///
+    /// Such a message must not be copied: the copy would come after the deletion in the log, and
+    /// would seem to belong to a new topic of the same name.
     fn drop_if_deleted(&self, half: &HalfMessage<'_>, end: i64) -> Result<bool, PutError> {
         if !is_of_deleted_topic(&self.state, half) {
             return Ok(false);
         }
 
-        // The deletion may not be in the log yet, if the log has rejected it so far.
+        // Make sure that the deletion is in the log before the op message. The log may have
+        // rejected it so far.
         self.state.state_log.flush_metadata()?;
         let table = &self.state.half_messages;
-        if let FinishHalfMessageOutcome::Now(undo) = table.finish(half.offset, end) {
+        if let FinishHalfMessageOutcome::Finished(undo) = table.finish(half.offset, end) {
             discard(&self.state, half).inspect_err(|_| table.undo_finish(undo))?;
             self.state.store.drive();
         } else {
-            // The original of this copy is finished.
+            // This is a copy whose original is already finished, so only close the copy.
             table.mark_moved(half.offset, end);
         }
         Ok(true)
@@ -344,11 +358,11 @@ impl TransactionCheckService {
         let table = &self.state.half_messages;
         let end = store.max_offset(TRANS_HALF_TOPIC, 0);
 
-        let mut batch = HalfMessageRequeueBatch::default();
+        let mut batch = MoveBatch::default();
         let mut next_offset = 0;
         while let Some(offset) = table.open(next_offset, end, 1).pop() {
             next_offset = offset + 1;
-            let Some(bytes) = self.open_half_message(offset, end) else {
+            let Some(bytes) = self.read_open_half_message(offset, end) else {
                 continue;
             };
             let Some(half) = HalfMessage::parse(&bytes) else {
@@ -363,6 +377,7 @@ impl TransactionCheckService {
         }
         self.execute_batch(&batch)?;
 
+        // Once the copies are on disk, the committed offsets may pass the old messages.
         if store.wait_flushed(store.appended_offset(), FLUSH_TIMEOUT) {
             (0..ADVANCES_TO_PASS).for_each(|_| self.advance());
         }
@@ -370,15 +385,15 @@ impl TransactionCheckService {
             store.delete_expired_now();
         }
 
-        // Drop the request that `can_release` may have made: the next round of retention is soon
-        // enough.
+        // If the log is still not free, `can_release` has requested another release. Drop that
+        // request to avoid a busy loop; retention asks again in its next round.
         table.take_release_request();
         Ok(())
     }
 
     /// Reads an open half message. If the message is gone from the log, it is no longer open. If it
     /// cannot be read now, it stays open for the next round.
-    fn open_half_message(&self, offset: i64, end: i64) -> Option<Bytes> {
+    fn read_open_half_message(&self, offset: i64, end: i64) -> Option<Bytes> {
         let bytes = self.half_message_at(offset).ok()?;
         if bytes.is_none() {
             let offsets = HalfMessageOffsets {
@@ -394,7 +409,7 @@ impl TransactionCheckService {
     /// Adds a half message to the batch, and executes the batch when it is full.
     fn add_move(
         &self,
-        batch: &mut HalfMessageRequeueBatch,
+        batch: &mut MoveBatch,
         bytes: Bytes,
         reason: HalfMessageMoveReason,
     ) -> Result<(), PutError> {
@@ -424,26 +439,30 @@ impl TransactionCheckService {
         }
     }
 
-    /// Checks all half messages that are open at the start of the round, up to the first that is
-    /// too new.
+    /// Examines the half messages that are open at the start of the round. Each one is checked with
+    /// its producer, given up, copied forward, or left to wait. The round ends early at a message
+    /// that is too new, or whose producers are all busy.
+    ///
+    /// `immunities` caches until when a message must not be checked, so that it need not be read
+    /// from the log in every round.
     fn check_round(&self, immunities: &mut CheckImmunityByHalfOffset) -> Result<(), PutError> {
         let BrokerState { node, store, .. } = &*self.state;
         let config = node.config();
-        let round = TransactionCheckParams {
+        let params = TransactionCheckParams {
             now_ms: node.clock.now_ms(),
             transaction_timeout_ms: config.transaction_time_out,
             max_check_times: config.transaction_check_max,
             file_reserved_ms: i64::from(config.file_reserved_time).saturating_mul(3_600_000),
         };
 
-        let end = store.max_offset(TRANS_HALF_TOPIC, 0);
+        let half_queue_end = store.max_offset(TRANS_HALF_TOPIC, 0);
         let mut next_offset = 0;
-        let mut batch = HalfMessageRequeueBatch::default();
+        let mut batch = MoveBatch::default();
         'round: loop {
-            let offsets = self
-                .state
-                .half_messages
-                .open(next_offset, end, BATCH_MESSAGES);
+            let offsets =
+                self.state
+                    .half_messages
+                    .open(next_offset, half_queue_end, BATCH_MESSAGES);
             let Some(last) = offsets.last() else { break };
             next_offset = last + 1;
 
@@ -451,41 +470,52 @@ impl TransactionCheckService {
                 if self.is_stopped() {
                     return Ok(());
                 }
+
+                // Skip a message that is known to be immune, unless it must be copied forward.
                 if let Some(immunity) = immunities.get(&offset)
-                    && round.now_ms < immunity.until_ms
-                    && !self.is_left_behind(offset, immunity.half_message_phy_offset, end)
+                    && params.now_ms < immunity.until_ms
+                    && !self.must_move_forward(
+                        offset,
+                        immunity.half_message_phy_offset,
+                        half_queue_end,
+                    )
                 {
                     continue;
                 }
                 immunities.remove(&offset);
 
-                let Some(bytes) = self.open_half_message(offset, end) else {
+                let Some(bytes) = self.read_open_half_message(offset, half_queue_end) else {
                     continue;
                 };
                 let Some(half) = HalfMessage::parse(&bytes) else {
                     continue;
                 };
-                if self.drop_if_deleted(&half, end)? {
+                if self.drop_if_deleted(&half, half_queue_end)? {
                     continue;
                 }
 
+                // Every action except waiting copies the message. Producers are asked when the
+                // batch of copies is executed.
                 let phy_offset = u64::try_from(half.record.physical_offset).unwrap_or(0);
-                let reason = match half.examine(&round) {
+                let reason = match half.examine(&params) {
                     TransactionCheckAction::EndRound => break 'round,
                     TransactionCheckAction::GiveUp => HalfMessageMoveReason::GiveUp,
                     TransactionCheckAction::Check(times) => {
-                        if matches!(self.producer(&half, times), ProducerAvailability::Busy) {
+                        if matches!(
+                            self.choose_producer(&half, times),
+                            ProducerAvailability::Busy
+                        ) {
                             break 'round;
                         }
                         HalfMessageMoveReason::Check(times)
                     }
                     TransactionCheckAction::Wait(_)
-                        if self.is_left_behind(offset, phy_offset, end) =>
+                        if self.must_move_forward(offset, phy_offset, half_queue_end) =>
                     {
                         HalfMessageMoveReason::Forward
                     }
                     TransactionCheckAction::Wait(until_ms) => {
-                        if immunities.len() < MAX_IMMUNE {
+                        if immunities.len() < MAX_CACHED_IMMUNITIES {
                             immunities.insert(
                                 offset,
                                 TransactionCheckImmunity {
@@ -503,7 +533,7 @@ impl TransactionCheckService {
         self.execute_batch(&batch)
     }
 
-    /// Reads the record at an offset of the half queue.
+    /// Reads the record at an offset of the half queue; `None` if it is no longer in the log.
     fn half_message_at(&self, offset: i64) -> Result<Option<Bytes>, ReadError> {
         let bytes = self
             .state
@@ -514,19 +544,21 @@ impl TransactionCheckService {
         }))
     }
 
-    /// Whether a half message that is not due must be copied to the end of the queue. This is the
-    /// case if too many messages follow it, or if its part of the log will soon be deleted.
-    fn is_left_behind(&self, offset: i64, phy_offset: u64, end: i64) -> bool {
+    /// Whether a half message that is not due must be copied to the end of the half queue, which is
+    /// at `end`. This is the case if too many messages follow it, or if it is in the older half of
+    /// a log of more than two files, which will soon be deleted.
+    fn must_move_forward(&self, offset: i64, phy_offset: u64, end: i64) -> bool {
         let store = &self.state.store;
         let oldest = store.min_phy_offset();
         let newest = store.confirm_offset();
         let log_bytes = newest.saturating_sub(oldest);
-        end - offset > MAX_BEHIND
+        end - offset > MAX_FOLLOWING_MESSAGES
             || (log_bytes > 2 * store.segment_size() && phy_offset < oldest + log_bytes / 2)
     }
 
-    /// Appends the copies, waits until they are in their queues, and asks the producers.
-    fn execute_batch(&self, batch: &HalfMessageRequeueBatch) -> Result<(), PutError> {
+    /// Marks the batch's half messages as moved, appends their copies, and asks the producers. A
+    /// message that has been decided meanwhile is skipped.
+    fn execute_batch(&self, batch: &MoveBatch) -> Result<(), PutError> {
         let table = &self.state.half_messages;
         let end = self.state.store.max_offset(TRANS_HALF_TOPIC, 0);
         let moves: Vec<(HalfMessage<'_>, HalfMessageMoveReason)> = batch
@@ -538,8 +570,8 @@ impl TransactionCheckService {
         self.carry_out_moves(&moves)
     }
 
-    /// Copies half messages that are already marked as moved, and asks their producers. Those that
-    /// cannot be copied are reopened.
+    /// Copies half messages that are already marked as moved, and asks their producers. If the
+    /// copies cannot be appended, the half messages are reopened.
     fn carry_out_moves(
         &self,
         moves: &[(HalfMessage<'_>, HalfMessageMoveReason)],
@@ -563,6 +595,9 @@ impl TransactionCheckService {
                 return Err(error);
             }
         };
+
+        // A producer's response refers to the copy, so the copy must be in its queue before the
+        // request is sent.
         if !self.state.wait_written(appended.end_phy_offset, epoch) {
             return Err(PutError::Busy("the log was not written in time"));
         }
@@ -579,7 +614,7 @@ impl TransactionCheckService {
         error: &PutError,
     ) -> Result<(), PutError> {
         if let [(half, reason)] = moves {
-            self.cannot_be_copied(half, *reason, error);
+            self.handle_oversized_message(half, *reason, error);
             return Ok(());
         }
 
@@ -590,8 +625,10 @@ impl TransactionCheckService {
         Ok(())
     }
 
-    /// Sends a check request for each copy that was made for a check, and logs the half messages
-    /// that were given up. Then pauses, so that the producers can keep up.
+    /// Sends a check request for each copy that was made for a check, and warns about each half
+    /// message that was given up. Then pauses, so that the producers can keep up.
+    ///
+    /// Record `i` of `appended` is the copy for `moves[i]`.
     fn ask_producers(
         &self,
         moves: &[(HalfMessage<'_>, HalfMessageMoveReason)],
@@ -639,9 +676,11 @@ impl TransactionCheckService {
     }
 
     /// Handles a half message that is too large to be copied. This happens if the properties have
-    /// no space for the number of checks, or if `maxMessageSize` was lowered. Its producer is asked
-    /// in every round.
-    fn cannot_be_copied(
+    /// no space for the number of checks, or if `maxMessageSize` was lowered.
+    ///
+    /// A message that is given up is simply dropped. Any other stays open where it is, and its
+    /// producer is asked in every round.
+    fn handle_oversized_message(
         &self,
         half: &HalfMessage<'_>,
         reason: HalfMessageMoveReason,
@@ -664,8 +703,12 @@ impl TransactionCheckService {
         self.send_check_request(half, check_times, &position, record.properties);
     }
 
-    /// Sends CHECK_TRANSACTION_STATE (39) to one producer of the group. Returns false if no
-    /// producer was asked; the attempt still adds to the number of checks, as in upstream.
+    /// Sends CHECK_TRANSACTION_STATE (39) to one producer of the group. `times` is the number of
+    /// checks, including this one. `position` and `properties` describe the record to which the
+    /// producer's response will refer, which is usually a new copy of `half`.
+    ///
+    /// Returns false if no producer was asked. The attempt still adds to the number of checks, as
+    /// in upstream.
     fn send_check_request(
         &self,
         half: &HalfMessage<'_>,
@@ -676,7 +719,7 @@ impl TransactionCheckService {
         if self.state.half_messages.is_finished(half.offset) {
             return false;
         }
-        let ProducerAvailability::Ready(producer) = self.producer(half, times) else {
+        let ProducerAvailability::Ready(producer) = self.choose_producer(half, times) else {
             tracing::debug!(
                 group = half.producer_group,
                 "no producer is there to be asked for an open transaction"
@@ -735,10 +778,11 @@ impl TransactionCheckService {
         )
     }
 
-    /// Chooses the producer to ask. Each check asks the next producer of the group, because some
-    /// may not be able to answer, for example a producer of normal messages with the same group
-    /// name.
-    fn producer(&self, half: &HalfMessage<'_>, times: i32) -> ProducerAvailability {
+    /// Chooses the producer to ask in check number `times`, or says why none can be asked.
+    ///
+    /// Each check begins with the next producer of the group, because some may not be able to
+    /// answer, for example a producer of normal messages with the same group name.
+    fn choose_producer(&self, half: &HalfMessage<'_>, times: i32) -> ProducerAvailability {
         let clients = &self.state.clients;
         let rotation = half.offset.original_queue_offset.wrapping_add(times.into());
         let turn = usize::try_from(rotation).unwrap_or(0);
@@ -756,6 +800,7 @@ impl TransactionCheckService {
                 )
             });
 
+        // Take the first member that has a gRPC session, or an open connection without a backlog.
         let mut availability = ProducerAvailability::Absent;
         for id in members {
             if let Some(session) = clients.connections.session(id) {
@@ -766,7 +811,7 @@ impl TransactionCheckService {
                 .get(id)
                 .filter(|connection| connection.is_open())
             {
-                Some(connection) if connection.unsent_bytes() < MAX_UNREAD => {
+                Some(connection) if connection.unsent_bytes() < MAX_UNSENT_BYTES => {
                     return ProducerAvailability::Ready(ProducerChannel::Remoting(connection));
                 }
                 Some(_) => availability = ProducerAvailability::Busy,
@@ -779,7 +824,7 @@ impl TransactionCheckService {
 
 /// Half messages that are copied together.
 #[derive(Default)]
-struct HalfMessageRequeueBatch {
+struct MoveBatch {
     records_with_reason: Vec<(Bytes, HalfMessageMoveReason)>,
     bytes: usize,
 }
@@ -800,7 +845,8 @@ enum ProducerChannel {
 /// The producer of a group that can be asked, if any.
 enum ProducerAvailability {
     Ready(ProducerChannel),
-    /// All producers of the group have too many unread bytes.
+    /// All connected producers of the group have too many unsent bytes.
     Busy,
+    /// No authorized producer of the group is connected.
     Absent,
 }

@@ -16,8 +16,8 @@ use store::{
 
 const PROPERTIES: &[u8] = b"UNIQ_KEY\x017F0000010000365700000000002F0D63\x02WAIT\x01true\x02TAGS\x01TagA\x02KEYS\x01key-17\x02";
 
-/// Appends `messages` messages from `threads` threads. Returns the elapsed seconds, and how often
-/// an append was rejected as busy.
+/// Appends `messages` messages in total, from `threads` threads that each have their own queue.
+/// Returns the elapsed seconds, and how often an append was rejected as busy.
 fn run(
     store: &MessageStore,
     threads: usize,
@@ -54,6 +54,7 @@ fn run(
 
                 let batch = vec![message; batch_size];
                 for _ in 0..messages / threads / batch.len() {
+                    // A busy store accepts appends again once `drive` has written its backlog.
                     while let Err(error) = store.append(&batch) {
                         assert!(matches!(error, PutError::Busy(_)), "{error}");
                         busy_count.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
@@ -69,8 +70,8 @@ fn run(
     (started_at.elapsed().as_secs_f64(), busy_count.into_inner())
 }
 
-/// Reads the newest 10,000 messages of queue 0. Returns how many were read, and the elapsed
-/// seconds.
+/// Reads the newest 10,000 messages of queue 0, as far as that is possible without blocking.
+/// Returns how many were read, and the elapsed seconds.
 fn read(store: &MessageStore) -> (usize, f64) {
     let started_at = Instant::now();
     let mut read_count = 0;
@@ -102,6 +103,8 @@ fn read(store: &MessageStore) -> (usize, f64) {
     (read_count, started_at.elapsed().as_secs_f64())
 }
 
+/// Runs each combination of flush type, thread count and batch size on a new store. An optional
+/// third argument, such as `SyncFlush-2-8`, selects a single combination.
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut args = std::env::args().skip(1);
     let body = vec![b'x'; args.next().map_or(Ok(1024), |a| a.parse())?];
@@ -109,8 +112,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let selected_case: Option<String> = args.next();
 
     for flush in [FlushDiskType::AsyncFlush, FlushDiskType::SyncFlush] {
-        for (threads, batch) in [(1, 1), (1, 8), (1, 32), (2, 1), (2, 8), (2, 32)] {
-            let case = format!("{flush:?}-{threads}-{batch}");
+        for (threads, batch_size) in [(1, 1), (1, 8), (1, 32), (2, 1), (2, 8), (2, 32)] {
+            let case = format!("{flush:?}-{threads}-{batch_size}");
             if selected_case
                 .as_ref()
                 .is_some_and(|selected| *selected != case)
@@ -123,10 +126,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             config.flush = flush;
             let store: Arc<MessageStore> = MessageStore::open(config, Arc::new(SystemClock))?;
 
-            let (seconds, busy_count) = run(&store, threads, batch, &body, messages);
+            let (seconds, busy_count) = run(&store, threads, batch_size, &body, messages);
             let (read_count, read_seconds) = read(&store);
             println!(
-                "{flush:?} {threads} threads, batches of {batch}: {:.0} messages/s, {:.2} µs each, {busy_count} busy; hot reads {:.2} µs a message",
+                "{flush:?} {threads} threads, batches of {batch_size}: {:.0} messages/s, {:.2} µs each, {busy_count} busy; hot reads {:.2} µs a message",
                 messages as f64 / seconds,
                 seconds / messages as f64 * 1e6,
                 read_seconds / read_count.max(1) as f64 * 1e6

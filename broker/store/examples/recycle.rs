@@ -75,6 +75,9 @@ fn prepare(kind: AllocationStrategy, dir: &Path, len: u64) -> io::Result<(PathBu
     Ok((new_path, started_at.elapsed()))
 }
 
+/// Prints one row for each strategy and round: the time to prepare a file, and the latency of
+/// synced appends to it. The arguments are the directory, the file size in MiB and the number of
+/// appends.
 fn main() -> io::Result<()> {
     let mut args = std::env::args().skip(1);
     let dir = PathBuf::from(args.next().unwrap_or_else(|| ".".to_owned())).join("recycle-example");

@@ -7,6 +7,8 @@ use std::time::Instant;
 
 use store::{MessageStore, PutError, PutMessage, StoreConfig, SystemClock, TagsCode};
 
+/// Creates a store in `dir` and appends `messages` messages to `queues` queues in turn, with eight
+/// queues per topic. Then exits the process without a shutdown, as if it were killed.
 fn fill(dir: &str, queues: usize, messages: usize) -> Result<(), Box<dyn std::error::Error>> {
     let store = MessageStore::open(StoreConfig::new(dir), Arc::new(SystemClock))?;
     let host: SocketAddr = ([127, 0, 0, 1], 10911).into();
@@ -34,6 +36,7 @@ fn fill(dir: &str, queues: usize, messages: usize) -> Result<(), Box<dyn std::er
             keys: "",
         };
 
+        // A busy store accepts appends again once `drive` has written its backlog.
         while let Err(error) = store.append(&[message]) {
             assert!(matches!(error, PutError::Busy(_)), "{error}");
             store.drive();
@@ -64,6 +67,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             let open_time = open_started_at.elapsed();
             let stats = store.stats();
 
+            // Queues are loaded on first use, so asking for their offsets loads all of them.
             let load_started_at = Instant::now();
             let mut message_count = 0;
             for (topic, queue_ids) in store.queues() {

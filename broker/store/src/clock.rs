@@ -65,7 +65,7 @@ impl Stopwatch {
 pub(crate) struct ClockStepDetector {
     /// Wall clock minus monotonic clock at the last comparison.
     wall_minus_monotonic_ms: Option<i64>,
-    /// How far the clock was set forward, minus what was set back since.
+    /// The sum of the steps forward, minus the steps back that have undone them. Never negative.
     net_forward_step_ms: i64,
 }
 
@@ -73,8 +73,9 @@ pub(crate) struct ClockStepDetector {
 const SMALLEST_STEP_MS: i64 = 60_000;
 
 impl ClockStepDetector {
-    /// Returns how far the clock was set forward since the last call. A negative result means that
-    /// earlier steps forward were undone; steps back beyond them are not reported.
+    /// Returns how many milliseconds the wall clock was set forward since the last call, or `None`
+    /// if there is no step to report. A step back is reported as a negative number, but only as far
+    /// as it undoes earlier steps forward.
     pub(crate) fn detect_step(&mut self, now_ms: i64, monotonic: Duration) -> Option<i64> {
         let monotonic_ms = i64::try_from(monotonic.as_millis()).unwrap_or(i64::MAX);
         let difference = now_ms.saturating_sub(monotonic_ms);

@@ -54,7 +54,7 @@ pub struct StoreConfig {
     /// needed. Default: 32 MiB.
     pub tail_cache_bytes: usize,
     /// The memory limit of the process in bytes, which includes the page cache of its files.
-    /// Default: none, which means the machine's memory.
+    /// Default: none, which means that only the machine's memory limits the process.
     pub process_memory_limit_bytes: Option<u64>,
     /// `maxMessageSize`: limit for the body. A record may be 64 KiB longer. Default: 4 MiB.
     pub max_message_size: usize,
@@ -90,7 +90,9 @@ pub struct StoreConfig {
     pub max_transfer_bytes_on_disk: usize,
     /// `maxTransferCountOnMessageInDisk`. Default: 8.
     pub max_transfer_count_on_disk: u32,
-    /// `accessMessageInMemoryMaxRatio` in per cent of RAM. Default: 40.
+    /// `accessMessageInMemoryMaxRatio`: how much of the log's newest part is assumed to be in
+    /// memory, in per cent of the usable memory. That is the smaller of the machine's memory and
+    /// [`Self::process_memory_limit_bytes`]. Default: 40.
     pub access_message_in_memory_max_ratio: u8,
     /// `dataReadAheadEnable`. Default: true.
     pub read_ahead: bool,

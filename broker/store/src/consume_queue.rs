@@ -42,7 +42,7 @@ use queue::ConsumeQueueInner;
 pub(crate) use unit::CqUnit;
 
 pub(crate) const UNIT: usize = 20;
-/// Queue flag: the queue accepts no records, because its topic is about to be deleted.
+/// Queue flag: the queue refuses new records, because its topic is about to be deleted.
 pub(crate) const REFUSED: u8 = 1;
 /// Queue flag: appended records are compared with the newest records of the queue's keys
 /// ([`crate::store::compaction`]).
@@ -95,8 +95,8 @@ pub(crate) struct ConsumeQueueStore {
     /// Units that point to this position or beyond are obsolete. They are removed when their queue
     /// is loaded.
     truncate_units_from_phy_offset: AtomicU64,
-    /// The range of offsets that each queue must at least have, for the queues that are not loaded
-    /// yet.
+    /// For each queue that is not loaded yet, the range of offsets that its files had at the last
+    /// checkpoint. If the files turn out to have less, they are repaired from the log.
     checkpointed_ranges: Mutex<CheckpointedRanges>,
     delay_levels_ms: Vec<i64>,
     pub(crate) on_load: OnceLock<ConsumeQueueLoadListener>,
@@ -105,6 +105,9 @@ pub(crate) struct ConsumeQueueStore {
 }
 
 impl ConsumeQueueStore {
+    /// Lists the queues in `root`, which has a directory `<topic>/<queue id>` for each of them.
+    /// Their units are read later, on first use. Existing files determine the file size, even if
+    /// `configured_file_size` differs.
     pub(crate) fn open(
         root: PathBuf,
         configured_file_size: u64,
@@ -118,8 +121,8 @@ impl ConsumeQueueStore {
         let mut file_size = configured_file_size.div_ceil(UNIT as u64) * UNIT as u64;
         let mut topics = ConsumeQueueTable::new();
 
-        // A truncated file is shorter than the others. So the longest of several files gives the
-        // size.
+        // While listing, sample the lengths of the first files. A truncated file is shorter than
+        // the others, so the longest sample is the size that the files were created with.
         let mut sampled_count = 0;
         let mut longest = 0;
         for (topic, topic_dir) in list_subdirectories(&root)? {
@@ -136,7 +139,10 @@ impl ConsumeQueueStore {
                             .map_err(|e| StoreError::io("look at", path, e))?
                             .len();
                         sampled_count += 1;
-                        if length > 0 && length % UNIT as u64 == 0 && base % length == 0 {
+                        // A complete file holds whole units and starts at a multiple of its length.
+                        let is_plausible_size =
+                            length > 0 && length % UNIT as u64 == 0 && base % length == 0;
+                        if is_plausible_size {
                             longest = longest.max(length);
                         }
                     }
@@ -250,8 +256,8 @@ impl ConsumeQueueStore {
             .unwrap_or_default()
     }
 
-    /// The offset that the next record will get, or 0 if the queue does not exist. Returns `None`
-    /// if that requires reading its files.
+    /// The offset that the queue's next record will get, or 0 if the queue does not exist. Returns
+    /// `None` if the queue is not loaded yet, because the answer would require reading its files.
     pub(crate) fn cached_end_offset(&self, topic: &str, queue_id: i32) -> Option<i64> {
         if self.light_queue_index.owns(topic) {
             if queue_id != 0 {
@@ -288,7 +294,7 @@ impl ConsumeQueueStore {
     }
 
     /// Sets the offset at which a queue continues if its files turn out to have no unit. Returns
-    /// false if the queue's files have been read already, or it has none.
+    /// false and does nothing if the queue is loaded already or does not exist.
     pub(crate) fn set_end_if_empty(&self, topic: &str, queue_id: i32, end: i64) -> bool {
         let slot = self.slot(topic, queue_id);
         match slot.as_ref().map(|slot| slot.write()).as_deref_mut() {
@@ -339,6 +345,7 @@ impl ConsumeQueueStore {
             return Ok(queue);
         }
 
+        // The queue is new. Its topic and id become directory names, so check them first.
         let is_invalid_name = topic.is_empty()
             || topic.len() > record::MAX_TOPIC
             || topic.contains(['/', '\0'])
@@ -354,6 +361,7 @@ impl ConsumeQueueStore {
             )));
         }
 
+        // Another thread may have created the queue meanwhile. In that case, use its slot.
         let slot = {
             let mut topics = self.queues_by_topic.write();
             let queues = match topics.get_mut(topic) {
@@ -412,8 +420,12 @@ impl ConsumeQueueStore {
         }
     }
 
-    /// Adds a record's unit to a queue with files. Normally its offset is the next one; other
-    /// offsets occur in recovery and replication.
+    /// Adds a record's unit to a queue with files, in memory, and marks the queue for the
+    /// background writer. Does nothing if the queue is deleted.
+    ///
+    /// Normally `offset` is the queue's next offset. In recovery and replication it can also be
+    /// lower, if a record is replayed or its topic was created again, or higher, if records are
+    /// missing.
     pub(crate) fn push(
         &self,
         queue: &Arc<ConsumeQueue>,
@@ -428,6 +440,9 @@ impl ConsumeQueueStore {
         let mut max_offset = queue.max_offset.load(Ordering::Relaxed);
         if offset < max_offset {
             drop(inner);
+
+            // The queue has this offset already. If its unit points to this record or a later one,
+            // the record is being replayed and there is nothing to do.
             match retry_on_shortage(|| self.unit(queue, offset))? {
                 Some(existing)
                     if existing.phy_offset >= unit.phy_offset
@@ -436,8 +451,8 @@ impl ConsumeQueueStore {
                 {
                     return Ok(());
                 }
-                // The offset exists already, but with a lower position: the topic was deleted and
-                // created again in between.
+                // The existing unit is invalid, or points to an earlier record because the topic
+                // was deleted and created again. The new unit replaces it and all units after it.
                 _ => self.truncate_queue(queue, offset)?,
             }
             inner = queue.inner.lock();
@@ -452,6 +467,9 @@ impl ConsumeQueueStore {
         drop(inner);
 
         self.unwritten_units.fetch_add(1, Ordering::Relaxed);
+
+        // Only the push that sets the flag adds the queue to the dirty list. The load avoids the
+        // more expensive swap if the flag is set already.
         if !queue.has_unwritten_units.load(Ordering::Relaxed)
             && !queue.has_unwritten_units.swap(true, Ordering::AcqRel)
         {
@@ -461,7 +479,7 @@ impl ConsumeQueueStore {
     }
 
     /// Prepares a queue that ends at `max` for a unit with the higher `offset`. A small gap is
-    /// filled with fillers. After a large gap, or if the queue has no units, the queue starts at
+    /// filled with fillers. After a large gap, or if the queue has no units, the queue restarts at
     /// `offset`.
     #[inline]
     fn bridge_gap(
@@ -472,8 +490,10 @@ impl ConsumeQueueStore {
         offset: i64,
     ) {
         let units_per_file = (self.file_size / UNIT as u64) as i64;
-        let is_readable = queue.min_offset.load(Ordering::Relaxed) < max;
-        let max_gap = if is_readable {
+
+        // Many fillers are only worthwhile if they keep earlier units readable.
+        let has_readable_units = queue.min_offset.load(Ordering::Relaxed) < max;
+        let max_gap = if has_readable_units {
             MAX_FILLER_GAP
         } else {
             units_per_file
@@ -485,6 +505,8 @@ impl ConsumeQueueStore {
             if max > 0 {
                 tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, max, offset, "the queue continues after a gap");
             }
+
+            // Restart at `offset`. The units that were not written yet are dropped.
             self.unwritten_units.fetch_sub(
                 (max - inner.written_until_queue_offset).max(0) as usize,
                 Ordering::Relaxed,
@@ -507,8 +529,8 @@ impl ConsumeQueueStore {
             .fetch_add((offset - max) as usize, Ordering::Relaxed);
     }
 
-    /// After offsets were assigned elsewhere (by recovery or a master), lets local appends continue
-    /// after them.
+    /// Makes local appends continue at the queue's maximum offset. Call it after adding units whose
+    /// offsets were assigned by a master or found by recovery.
     pub(crate) fn sync_next_offset(&self, queue: &ConsumeQueue) {
         queue
             .next_append_offset
@@ -533,7 +555,7 @@ impl ConsumeQueueStore {
 
     /// Finds the first unit at or after `offset` that is not a filler, and its offset. Fillers have
     /// no position in the log.
-    fn record_from(
+    fn first_real_unit_from(
         &self,
         queue: &ConsumeQueue,
         mut offset: i64,
@@ -554,8 +576,8 @@ impl ConsumeQueueStore {
         }
     }
 
-    /// Reads up to `count` units into `out`, from memory or from one file. Reads nothing if the
-    /// file is missing.
+    /// Appends up to `count` units from `offset` on to `out`, either from memory or from one file.
+    /// Appends nothing if the queue does not have that offset or the file is missing.
     pub(crate) fn units(
         &self,
         queue: &ConsumeQueue,
@@ -572,7 +594,8 @@ impl ConsumeQueueStore {
             return Ok(());
         }
 
-        // Read no further than the cached tail and the end of the file.
+        // The unit is not in memory, so read its file. Stop at the end of the file, and at the
+        // start of the cached tail, whose units may not be written yet.
         let position = offset as u64 * UNIT as u64;
         let base = position - position % self.file_size;
         let tail_start = queue.inner.lock().cached_tail_start_offset;
@@ -592,8 +615,13 @@ impl ConsumeQueueStore {
         Ok(())
     }
 
-    /// Sets the minimum offset to the first unit whose record still exists.
-    pub(crate) fn correct_min(&self, queue: &ConsumeQueue, log_min: u64) -> Result<(), StoreError> {
+    /// Sets the queue's minimum offset to the first unit whose record still exists in a log that
+    /// starts at `log_min`.
+    pub(crate) fn correct_min_offset(
+        &self,
+        queue: &ConsumeQueue,
+        log_min: u64,
+    ) -> Result<(), StoreError> {
         let max_offset = queue.max_offset();
         let first_offset = {
             let inner = queue.inner.lock();
@@ -604,15 +632,18 @@ impl ConsumeQueueStore {
         };
 
         let read_error = |e| StoreError::io("read", &queue.dir, e);
+
+        // The units are in the order of the log, so a binary search finds the first unexpired one.
+        // A filler is judged by the next real unit.
         let first_unexpired = partition(first_offset, max_offset, |offset| {
-            self.record_from(queue, offset)
+            self.first_real_unit_from(queue, offset)
                 .map(|record| record.is_none_or(|(_, unit)| (unit.phy_offset as u64) < log_min))
         })
         .map_err(read_error)?;
 
         // Skip fillers, which stand for no record.
         let min_offset = self
-            .record_from(queue, first_unexpired)
+            .first_real_unit_from(queue, first_unexpired)
             .map_err(read_error)?
             .map_or(first_unexpired, |(offset, _)| offset);
         queue.min_offset.store(min_offset, Ordering::Release);
@@ -641,16 +672,17 @@ impl ConsumeQueueStore {
             self.units(queue, queue.max_offset() - 1, 1, &mut last)
                 .map_err(|e| StoreError::io("read", &queue.dir, e))?;
         }
-        let is_from = |unit: &CqUnit| !unit.is_filler() && unit.phy_offset as u64 >= position;
-        Ok(last.iter().any(is_from))
+        let is_at_or_after =
+            |unit: &CqUnit| !unit.is_filler() && unit.phy_offset as u64 >= position;
+        Ok(last.iter().any(is_at_or_after))
     }
 
     /// Empties a queue and removes its files. Its next record gets the offset `end`. No unit may be
     /// added meanwhile.
     pub(crate) fn restart_queue(&self, queue: &ConsumeQueue, end: i64) -> Result<(), StoreError> {
-        let mut work = self.flush_state.lock();
+        let mut flush_state = self.flush_state.lock();
         let mut inner = queue.inner.lock();
-        self.discard_units(&mut work, queue, &mut inner, end);
+        self.discard_units(&mut flush_state, queue, &mut inner, end);
         inner.file_start_positions.clear();
         for offset in [
             &queue.min_offset,
@@ -669,10 +701,11 @@ impl ConsumeQueueStore {
         Ok(())
     }
 
-    /// Drops the cached units and open files of a queue whose files are about to be removed.
+    /// Drops the cached units and open files of a queue whose files are about to be removed. The
+    /// empty cache then starts at the offset `end`.
     fn discard_units(
         &self,
-        work: &mut QueueFlushState,
+        flush_state: &mut QueueFlushState,
         queue: &ConsumeQueue,
         inner: &mut ConsumeQueueInner,
         end: i64,
@@ -687,13 +720,14 @@ impl ConsumeQueueStore {
             .lock()
             .files_by_queue_and_position
             .retain(|(id, _), _| *id != queue.instance_id);
-        work.unsynced_files
+        flush_state
+            .unsynced_files
             .retain(|(id, ..)| *id != queue.instance_id);
     }
 
     /// Removes a topic's queues and their directory.
     pub(crate) fn delete_topic(&self, topic: &str) -> Result<(), StoreError> {
-        let mut work = self.flush_state.lock();
+        let mut flush_state = self.flush_state.lock();
         let Some(queues) = self.queues_by_topic.write().remove(topic) else {
             return Ok(());
         };
@@ -705,7 +739,7 @@ impl ConsumeQueueStore {
             if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
                 let mut inner = queue.inner.lock();
                 queue.deleted.store(true, Ordering::Release);
-                self.discard_units(&mut work, queue, &mut inner, queue.max_offset());
+                self.discard_units(&mut flush_state, queue, &mut inner, queue.max_offset());
             }
         }
 

@@ -77,8 +77,8 @@ impl StoreError {
         )
     }
 
-    /// Whether a file could not be opened for lack of descriptors. No data is lost then, even if the
-    /// file was to be synced, and the operation can be repeated.
+    /// Whether a file could not be opened for lack of descriptors. No data is lost then, even if
+    /// the file was opened to sync it, and the operation can be repeated.
     pub(crate) fn is_descriptor_shortage(&self) -> bool {
         runtime::descriptors::is_shortage(self)
     }
@@ -96,9 +96,9 @@ pub fn error_chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// A read of the log, a queue or the index has failed in the operating system. The failure is
-/// already logged. Unlike an expired, missing or damaged record, the data may be readable later, so
-/// the caller must not skip it.
+/// The operating system failed to read the log, a queue or the index. The failure is already
+/// logged. Unlike an expired, missing or damaged record, the data may be readable later, so the
+/// caller must not skip it.
 #[derive(Debug, thiserror::Error)]
 #[error("the store cannot be read: {0}")]
 pub struct ReadError(io::Error);
@@ -158,7 +158,7 @@ impl ReadErrorLogger {
         }
     }
 
-    /// Counts a failure. Returns the total if this one is to be logged.
+    /// Counts a failure. Returns the total number of failures if this failure should be logged.
     fn sample(&self) -> Option<u64> {
         let total = self.failures.fetch_add(1, Ordering::Relaxed) + 1;
         (total.is_power_of_two() || total.is_multiple_of(READ_ERRORS_PER_LOG_LINE)).then_some(total)
@@ -171,8 +171,8 @@ impl From<ReadError> for io::Error {
     }
 }
 
-/// If a message is to be copied and its original cannot be read, the append is retried later, as if
-/// flow control had rejected it.
+/// Converts a failure to read a message that is being copied into [`PutError::Busy`], so that the
+/// append of the copy is retried later, as after flow control.
 impl From<ReadError> for PutError {
     fn from(_: ReadError) -> Self {
         Self::Busy("a read from disk has failed")

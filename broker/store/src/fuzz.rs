@@ -29,7 +29,7 @@ const QUEUE_FILE: u64 = 10 * UNIT as u64;
 const SLOTS: u32 = 7;
 const MAX_INDEX: u32 = 40;
 
-/// Parses one record.
+/// Parses `bytes` as one record, and checks that all functions that read records agree about it.
 pub fn record(bytes: &[u8]) {
     let _ = record::store_timestamp(bytes);
     let checked = StoredRecord::parse(bytes, true);
@@ -48,6 +48,7 @@ pub fn record(bytes: &[u8]) {
         PeekResult::Record { size: record.size }
     );
 
+    // A record that lacks its last byte must be rejected.
     let record_bytes = &bytes[..record.size];
     assert!(StoredRecord::parse(&record_bytes[..record.size - 1], false).is_none());
     assert_eq!(
@@ -110,8 +111,9 @@ fn small_log(dir: &Path) -> (Arc<CommitLogSegments>, Vec<CqUnit>) {
     (log, units)
 }
 
-/// Reads the files of one queue. The first byte selects their number and start position, the rest
-/// is their content.
+/// Loads a queue from arbitrary files, on top of a small valid log. Then reads, extends and expires
+/// the queue. The first byte of the input is the `shape` for [`write_queue_files`], and the rest is
+/// the content of the files.
 pub fn queue(bytes: &[u8]) {
     let Some((&shape, content)) = bytes.split_first() else {
         return;
@@ -129,6 +131,7 @@ pub fn queue(bytes: &[u8]) {
     });
     let Ok(queues) = queues else { return };
 
+    // Loading the queue repairs it. That may fail, but must not panic.
     let log_end = 20 * units[0].size as u64;
     queues.set_obsolete_from(log_end);
     let Ok(Some(queue)) = queues.find("t", 0) else {
@@ -138,6 +141,8 @@ pub fn queue(bytes: &[u8]) {
     let min = queue.min_offset();
     let max = queue.max_offset();
     assert!(0 <= min && min <= max, "{min}..{max}");
+
+    // Read at offsets in and just outside the queue.
     for offset in min - 2..(max + 2).min(min + 100) {
         let mut read_units = Vec::new();
         let _ = queues.units(&queue, offset, 7, &mut read_units);
@@ -151,14 +156,16 @@ pub fn queue(bytes: &[u8]) {
         "a damaged queue does not change the log"
     );
 
+    // The repaired queue must accept a new unit.
     let _ = queues.push(&queue, max, units[0]);
     assert_eq!(queue.max_offset(), max + 1);
     let _ = queues.write_dirty(u64::MAX);
     let _ = queues.expire(SEGMENT);
 }
 
-/// Writes `content` as up to three files of a queue. `shape` selects their start position, whether
-/// they contain valid `units`, and whether they have their full length.
+/// Writes `content` as up to three files of a queue. `shape` selects their start position. Its bit
+/// 0x80 replaces most of the content by valid `units`, and its bit 0x40 gives the files their full
+/// length.
 fn write_queue_files(
     dir: &Path,
     shape: u8,
@@ -186,18 +193,22 @@ fn write_queue_files(
     Ok(())
 }
 
-/// Reads an index file. The first byte selects how the last run ended, the rest is the content.
+/// Opens an arbitrary index file, and checks that new entries can be found in it, before and after
+/// a restart. The first byte of the input selects how the last run ended, and its bit 0x80 makes
+/// the header plausible. The rest is the content of the file.
 pub fn index(bytes: &[u8]) {
     let Some((&shape, content)) = bytes.split_first() else {
         return;
     };
 
     let dir = temp_dir();
+
+    // The file must have the size of a header, all slots and all entries, or it is ignored.
     let len = 40 + SLOTS as usize * 4 + MAX_INDEX as usize * 20;
     let mut content = content.to_vec();
     content.resize(len, 0);
     if shape & 0x80 != 0 {
-        // A plausible header.
+        // Make the header plausible: positions 0 to 200 of the log, and an index count of 1 to 32.
         content[16..32].fill(0);
         content[31] = 200;
         content[36..40].copy_from_slice(&(i32::from(shape & 31) + 1).to_be_bytes());
@@ -261,9 +272,11 @@ pub fn index(bytes: &[u8]) {
     }
 }
 
-/// Reads `checkpoint`, `offsets` and the table of queues.
+/// Reads the input as a table of queues, and as the files `checkpoint` (the first 40 bytes) and
+/// `offsets` (the rest). Values that could be read must survive being written and read again.
 pub fn checkpoint(bytes: &[u8]) {
     if let Some(table) = queue_table::decode(bytes) {
+        // The entry of a queue has at least 22 bytes.
         assert!(table.queues.len() <= bytes.len() / 22);
     }
 

@@ -35,7 +35,8 @@ const SLOTS_PER_PAGE: u32 = (PAGE / 4) as u32;
 const ENTRY_BUFFER: usize = 1 << 20;
 /// Maximum number of adjacent slot pages that are written with one call.
 const MAX_PAGES_PER_WRITE: usize = 64;
-/// The slot pages are removed from memory after this many writes without a new entry.
+/// The slot pages are removed from memory after this many calls of [`IndexFile::write`] in a row
+/// that had nothing to write.
 const IDLE_WRITES: u32 = 10;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -186,7 +187,8 @@ impl IndexFile {
         }
     }
 
-    /// Opens an existing file. Returns `None` if its size does not match `layout`.
+    /// Opens an existing file. Returns `None` if its size does not match `layout`, and fails with
+    /// [`StoreError::Damaged`] if its header is impossible.
     fn open(path: PathBuf, layout: IndexFileCapacity) -> Result<Option<Self>, StoreError> {
         let file = OpenOptions::new()
             .read(true)
@@ -280,7 +282,8 @@ impl IndexFile {
         Ok(())
     }
 
-    /// Upstream `IndexFile.putKey`. After an error the entry has not been added.
+    /// Adds an entry for a record in memory, and makes it the head of its hash slot's chain
+    /// (upstream `IndexFile.putKey`). After an error the entry has not been added.
     fn put(
         &mut self,
         hash: i32,
@@ -295,6 +298,8 @@ impl IndexFile {
         let slot = hash as u32 % self.layout.hash_slots;
         let previous_number = self.slot(slot)?;
         let number = self.header.index_count;
+
+        // Entries are numbered from 1. The first one sets the start of the file's range.
         if number <= 1 {
             self.header.begin_phy_offset = phy_offset;
             self.header.begin_timestamp = store_timestamp;
@@ -313,6 +318,7 @@ impl IndexFile {
         );
         self.set_slot(slot, number)?;
 
+        // The header counts the slots that are in use, and 0 means that this slot was empty.
         if previous_number == 0 {
             self.header.hash_slot_count = self.header.hash_slot_count.saturating_add(1);
         }
@@ -337,7 +343,8 @@ impl IndexFile {
         Ok(())
     }
 
-    /// Writes entries, then slots, then the header. Does not sync.
+    /// Writes the changes to the file: entries, then slots, then the header. Does not sync. If
+    /// there have been no changes for [`IDLE_WRITES`] calls, frees the buffers.
     fn write(&mut self, disk: &dyn Disk) -> io::Result<()> {
         if !self.has_unwritten_changes {
             self.idle_write_rounds += 1;
@@ -365,6 +372,7 @@ impl IndexFile {
                 for page in pages.iter().flatten() {
                     bytes.extend_from_slice(&page.bytes[..]);
                 }
+                // The last page may reach past the slots, into the entries.
                 bytes.truncate(slots_len - run_start);
                 write_all_at(disk, &self.file, &bytes, HEADER + run_start as u64)?;
                 pages
@@ -418,8 +426,9 @@ impl IndexFile {
         Ok(self.checked_entry_number(i32::from_be_bytes(bytes)))
     }
 
-    /// Adds to `out` the positions below `below` of the records that have this key hash and were
-    /// stored in `begin..=end`, newest first, until `out` has `max` positions.
+    /// Adds to `out` the log positions of the records that have this key hash and were stored in
+    /// the time range `begin..=end`, newest first. Leaves out positions at or past `below`, and
+    /// stops when `out` has `max` positions.
     fn query(
         &self,
         hash: i32,
@@ -430,14 +439,13 @@ impl IndexFile {
         out: &mut Vec<u64>,
     ) -> io::Result<()> {
         let mut number = self.peek_slot(hash as u32 % self.layout.hash_slots)?;
-        // Each step must go to a lower number, so the search also ends in a damaged chain.
+        // Follow the slot's chain from its newest entry. The number 0 ends the chain.
         while number > 0 && out.len() < max {
             let Some(entry) = self.entry(number)? else {
                 break;
             };
 
-            // Only whole seconds are stored, so the real time is within the second that starts
-            // here.
+            // Only whole seconds are stored, so the real store time is up to 999 ms after `time`.
             let time_diff_ms = i64::from(entry.time_diff_seconds) * 1000;
             let time = self.header.begin_timestamp.saturating_add(time_diff_ms);
             let is_in_time_range = time.saturating_add(999) >= begin && time <= end;
@@ -448,6 +456,8 @@ impl IndexFile {
                 }
             }
 
+            // A valid link leads to an older entry. Stop at any other, so that a damaged chain
+            // cannot cause an endless loop.
             if entry.previous_entry_in_slot >= number {
                 break;
             }
@@ -456,10 +466,11 @@ impl IndexFile {
         Ok(())
     }
 
-    /// Repairs the file after an unclean shutdown. The chains are rebuilt from the entries if a
-    /// slot points to an entry that the header does not count. They are also rebuilt if
-    /// `trusted_until` is given, as after a power loss; then only entries of records below that
-    /// position are kept.
+    /// Repairs the file after an unclean shutdown, by rebuilding the hash chains from the entries.
+    ///
+    /// Without `trusted_until`, this is only needed if a slot points to an entry that the header
+    /// does not count. With `trusted_until`, as after a power loss or a truncation, it is always
+    /// done, and only the entries of records below that position are kept.
     fn repair(&mut self, trusted_until: Option<u64>, disk: &dyn Disk) -> io::Result<()> {
         // Data of the last process may not be on disk yet.
         self.needs_fsync = true;
@@ -482,9 +493,12 @@ impl IndexFile {
         Ok(())
     }
 
-    /// Links the entries of the file again, and fills `slots` with the heads of their chains. Stops
-    /// at the first entry that is lost or not below `trusted_until`, and updates the header to end
-    /// there.
+    /// Rebuilds the hash chains: links each entry of the file to the previous entry of its slot,
+    /// and fills `slots` with the number of each slot's newest entry. Stops at the first entry that
+    /// is lost or whose record is at or past `trusted_until`, and makes the header end before that
+    /// entry.
+    ///
+    /// The entries are rewritten in the file. The caller must write `slots` and the header.
     fn rebuild_chains(
         &mut self,
         slots: &mut [u8],
@@ -501,6 +515,8 @@ impl IndexFile {
         let mut number = 1;
         let mut last_phy_offset = self.header.begin_phy_offset;
         let mut last_time_diff_seconds = 0;
+
+        // Read the entries in batches, relink them in the buffer, and write them back.
         while number < count {
             let batch_position = self.layout.entry_at(number);
             let max_len = ((count - number) as usize).min(ENTRIES_PER_BATCH) * ENTRY;
@@ -512,15 +528,18 @@ impl IndexFile {
                 let Some(entry) = IndexEntry::decode(bytes) else {
                     break;
                 };
-                // Positions never decrease within a file. In a page that was lost they are 0.
+                // Positions never decrease within a file. An entry in a lost page reads as position
+                // 0, so it breaks that order.
                 let is_lost = entry.phy_offset < last_phy_offset;
-                if is_lost || trusted_until.is_some_and(|to| entry.phy_offset >= to as i64) {
+                let is_untrusted = trusted_until.is_some_and(|to| entry.phy_offset >= to as i64);
+                if is_lost || is_untrusted {
                     break;
                 }
                 last_phy_offset = entry.phy_offset;
                 last_time_diff_seconds = entry.time_diff_seconds;
 
-                // Make the entry the head of its slot's chain.
+                // Make the entry the head of its slot's chain. The entry's last four bytes are its
+                // link to the former head.
                 let slot_start = (entry.key_hash as u32 % self.layout.hash_slots) as usize * 4;
                 let slot = &mut slots[slot_start..slot_start + 4];
                 if *slot == [0; 4] {
@@ -534,11 +553,14 @@ impl IndexFile {
             let kept_len = kept_count as usize * ENTRY;
             write_all_at(disk, &self.file, &buffer[..kept_len], batch_position)?;
             number += kept_count;
+
+            // Stop after a rejected entry, or if the file ends early.
             if kept_len < batch_len || batch_len == 0 {
                 break;
             }
         }
 
+        // If entries were dropped, the header must end with the last entry that was kept.
         if number < count {
             self.header.index_count = number;
             self.header.end_phy_offset = last_phy_offset;
@@ -621,11 +643,14 @@ pub(crate) struct IndexService {
     pending_entries: Mutex<Vec<PendingIndexEntry>>,
     pending_entry_count: AtomicUsize,
     files: Mutex<IndexFileSet>,
+    /// Start of the last record in the index, or `u64::MAX` if the index is empty.
     last_indexed_phy_offset: AtomicU64,
     last_indexed_timestamp: AtomicI64,
 }
 
 impl IndexService {
+    /// Opens the index files in `dir`, each with `slots` hash slots and up to `max_index` entries.
+    /// Repairs the newest file unless the last shutdown was clean.
     pub(crate) fn open(
         dir: PathBuf,
         slots: u32,
@@ -640,6 +665,7 @@ impl IndexService {
         };
         fs::create_dir_all(&dir).map_err(|e| StoreError::io("create", &dir, e))?;
 
+        // Only the newest file can need a repair, because a file is synced before it is sealed.
         let mut sealed = open_index_files(&dir, layout)?;
         let mut active = sealed.pop();
         if let (Some(trusted_until), Some(file)) = (last_shutdown.repair(), &mut active) {
@@ -663,7 +689,8 @@ impl IndexService {
             last_indexed_timestamp: AtomicI64::new(0),
         };
 
-        // Continue after the last entry of the newest file that has entries.
+        // Find the last indexed record in the newest file that has entries. `index_count` is one
+        // more than the number of entries.
         if let Some(last) = service
             .files
             .lock()
@@ -737,8 +764,8 @@ impl IndexService {
         }
     }
 
-    /// Adds one entry to the active file. Seals that file first if it is full, and creates a new
-    /// one.
+    /// Adds one entry to the active file. If that file is full, first writes, syncs and seals it.
+    /// If there is no active file, creates one.
     fn put(&self, files: &mut IndexFileSet, entry: &PendingIndexEntry) -> Result<(), StoreError> {
         if let Some(full_file) = files.active.as_mut().filter(|file| file.is_full()) {
             full_file
@@ -760,9 +787,10 @@ impl IndexService {
                 let header = previous.map(|file| file.header).unwrap_or_default();
                 let new_file =
                     vacant.insert(IndexFile::create(path, self.layout, header.successor())?);
-                // Write the header at once. After a kill, upstream indexes every record that it
-                // replays, except those before the end position in the newest header
-                // (`IndexService.buildIndex`).
+                // Write the header at once, in case upstream opens this store after a kill. It
+                // skips the replayed records that are before the end position in the newest file's
+                // header (`IndexService.buildIndex`). With a header of zeros, it would index them
+                // all again.
                 write_all_at(&*self.disk, &new_file.file, &new_file.header.encode(), 0)
                     .map_err(|e| StoreError::io("write", &new_file.path, e))?;
                 new_file
@@ -832,8 +860,8 @@ impl IndexService {
             .map_err(|e| StoreError::sync(&self.dir, e))
     }
 
-    /// Positions of records whose key has this hash, newest first. Full files are read without a
-    /// lock.
+    /// Returns the log positions of up to `max` records that have this key hash and were stored in
+    /// the time range `begin..=end`, newest first. Positions at or past `below` are left out.
     pub(crate) fn query(
         &self,
         hash: i32,
@@ -844,7 +872,7 @@ impl IndexService {
     ) -> Result<Vec<u64>, StoreError> {
         let is_relevant = |f: &IndexFile| f.header.index_count > 1 && f.header.overlaps(begin, end);
         let mut positions = Vec::new();
-        // Returns whether more positions are needed.
+        // Adds the matches in one file to `positions`, and returns whether more are needed.
         let mut read = |file: &IndexFile| {
             file.query(hash, max, begin, end, below, &mut positions)
                 .map_err(|e| StoreError::io("read", &file.path, e))?;
@@ -877,13 +905,16 @@ impl IndexService {
         Ok(positions)
     }
 
-    /// Removes entries from `position` on, because other records will be written there.
+    /// Removes the entries of the records from `position` of the log on, because other records will
+    /// be written there.
     pub(crate) fn truncate_to(&self, position: u64) -> Result<(), StoreError> {
         let mut files = self.files.lock();
         self.pending_entries
             .lock()
             .retain(|r| r.phy_offset < position);
 
+        // Delete the newest files as long as none of their entries stays. Each time, the previous
+        // file becomes the active one.
         let has_no_earlier_entry = |f: &mut IndexFile| {
             f.header.index_count <= 1 || f.header.begin_phy_offset >= position as i64
         };
@@ -893,6 +924,8 @@ impl IndexService {
             files.reopen(self.layout)?;
         }
 
+        // If the remaining file has entries to remove, write it out and rebuild its chains without
+        // them. The rebuild works on the file, so drop the cached slot pages.
         if let Some(last) = &mut files.active
             && last.header.end_phy_offset >= position as i64
         {
@@ -903,6 +936,7 @@ impl IndexService {
             last.repair(Some(position), &*self.disk).map_err(io)?;
         }
 
+        // `u64::MAX` means that the index is empty.
         let last_phy_offset = files
             .active
             .as_ref()
@@ -938,15 +972,17 @@ impl IndexService {
         names
     }
 
-    /// Whether any of the `expected` files is missing although its records still exist. That is the
-    /// case for a file between two others, and for an older file while the log contains earlier
-    /// records.
-    pub(crate) fn lost_files(&self, expected: &[u64], log_min: u64) -> bool {
+    /// Whether one of the `expected` files is missing although the log may still have its records.
+    ///
+    /// A missing file between two existing ones is always lost. A missing file before the oldest
+    /// one may have expired, so it is lost only if the log, which starts at `log_min`, has records
+    /// from before the oldest file. Files after the newest one are not checked.
+    pub(crate) fn has_lost_files(&self, expected: &[u64], log_min: u64) -> bool {
         let names = self.names();
         let (Some(oldest), Some(newest)) = (names.first(), names.last()) else {
             return false;
         };
-        let begin = {
+        let oldest_begin_phy_offset = {
             let files = self.files.lock();
             let oldest = files.newest_first().last();
             oldest.map_or(0, |oldest| oldest.header.begin_phy_offset as u64)
@@ -955,7 +991,7 @@ impl IndexService {
         expected
             .iter()
             .filter(|name| *name < newest && !names.contains(name))
-            .any(|name| name > oldest || begin > log_min)
+            .any(|name| name > oldest || oldest_begin_phy_offset > log_min)
     }
 
     /// Deletes all files before the index is rebuilt from the log, including unreadable ones that
@@ -996,7 +1032,8 @@ impl IndexService {
     }
 }
 
-/// Opens the index files in `dir`, oldest first. Deletes those that are damaged.
+/// Opens the index files in `dir`, oldest first. Their names are timestamps of 17 digits. Deletes
+/// damaged files, and skips files whose size does not match `layout`.
 fn open_index_files(dir: &Path, layout: IndexFileCapacity) -> Result<Vec<IndexFile>, StoreError> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir).map_err(|e| StoreError::io("list", dir, e))? {

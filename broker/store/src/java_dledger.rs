@@ -84,6 +84,8 @@ impl JavaDLedgerStore {
     ///
     /// If a broker is using the store, if the store has no DLedger log, or if it cannot be read.
     pub fn open(paths: JavaDLedgerPaths) -> Result<Self, StoreError> {
+        // The Java broker keeps its log in a subdirectory. Log files directly in the member's
+        // directory belong to one of our groups.
         let member_path = member_dir(&paths.root, &paths.self_id);
         if !member_path.is_dir() || !list_log(&[&member_path])?.is_empty() {
             return Err(StoreError::Invalid(format!(
@@ -113,7 +115,8 @@ impl JavaDLedgerStore {
 
     /// Returns the header of the last complete entry of the log.
     fn find_last_entry(&self) -> Result<Option<RaftFrameHeader>, StoreError> {
-        // Start with one of the newest files, or an earlier one if that has no entry.
+        // Start with the oldest of the last `RECOVERED_FILES` files. If that file has no entry, go
+        // back to one that has.
         let files = &self.log_files_with_start_offset;
         let mut first_file = files.len().saturating_sub(RECOVERED_FILES);
         while first_file > 0 && !begins_java_entry(&files[first_file].1)? {
@@ -132,9 +135,9 @@ impl JavaDLedgerStore {
         Ok(if is_torn { before_last } else { last })
     }
 
-    /// The last entry, with term and index counted from 1; zeros if the log is empty. Among a
-    /// majority of the group, the member with the highest (term, index) has every acknowledged
-    /// message.
+    /// The last entry, with term and index counted from 1; zeros if the log is empty. In any
+    /// majority of the group, the member whose last entry has the highest (term, index) has every
+    /// acknowledged message.
     pub fn last_entry(&self) -> RaftEntryId {
         self.last_entry_header
             .map_or_else(RaftEntryId::default, |last| RaftEntryId {
@@ -178,8 +181,8 @@ impl JavaDLedgerStore {
             .map_or(self.start(), |last| last.end())
     }
 
-    /// Whether the log is known to have been longer. An entry that was being written when the
-    /// broker died does not count as damage.
+    /// Whether the log is known to have had more entries than can be read now. An entry that was
+    /// being written when the broker died is not damage.
     ///
     /// # Errors
     ///
@@ -191,8 +194,9 @@ impl JavaDLedgerStore {
             read => read.map_err(|e| StoreError::io("read", &path, e))?,
         };
 
-        // The library counts indices from 0 and we count from 1, so an equal index is a missing
-        // entry.
+        // The log is damaged if it ends before the committed entry. The library counts indices from
+        // 0 and we count from 1, so a committed index equal to our last index means that one entry
+        // is missing.
         let committed_index = String::from_utf8_lossy(&checkpoint)
             .lines()
             .find_map(|line| line.strip_prefix("committedIndex=")?.parse::<u64>().ok());
@@ -249,8 +253,9 @@ impl JavaDLedgerStore {
         Ok(())
     }
 
-    /// Whether our followers would append `next` directly after `last`. Both brokers start a new
-    /// file under the same condition.
+    /// Whether our followers would append `next` directly after `last`, with padding between them
+    /// only if `next` does not fit into the file. The Java broker starts a new file under the same
+    /// condition.
     fn follows(&self, last: &RaftFrameHeader, next: &RaftFrameHeader) -> bool {
         let rest = self.file_size - last.end() % self.file_size;
         let fits = u64::from(next.frame_len) + END_FILE_MIN_BLANK <= rest;
@@ -288,7 +293,8 @@ impl JavaDLedgerStore {
         self.convert_log(&log_dir, disk, progress)?;
         self.copy_other_files(to, disk)?;
         if self.is_damaged()? {
-            // Queues may point past the end of the log. Recovery expects that only after a crash.
+            // The copied queues may point past the end of the damaged log. Recovery expects that
+            // only after a crash, so create the file `abort`, which signals one.
             create_synced(to, "abort")?;
         }
 
@@ -343,7 +349,8 @@ impl JavaDLedgerStore {
             }
         }
 
-        // Check the content before locking, which would leave a lock file in a rejected directory.
+        // `list_leftovers` rejects a directory with other content. Call it before locking, too, so
+        // that no lock file is left in such a directory.
         fs::create_dir_all(to).map_err(|e| StoreError::io("create", to, e))?;
         list_leftovers(to)?;
         let lock = lock(to)?;
@@ -362,7 +369,9 @@ impl JavaDLedgerStore {
         Ok(lock)
     }
 
-    /// Writes the entries of the log into `dir` as our frames, with one file for each source file.
+    /// Writes the entries of the log into `dir` as our frames, with one file for each source file,
+    /// and marks the result as [`RESTORED`]. `progress` is called after each file with the number
+    /// of converted bytes and their total.
     fn convert_log(
         &self,
         dir: &Path,
@@ -375,13 +384,15 @@ impl JavaDLedgerStore {
         let mut converted_end = self.start();
 
         self.read_entries(0, |frame, body| {
+            // Leave out a last entry that was found to be torn when the store was opened.
             if frame.phy_offset >= self.end() {
                 return Ok(());
             }
 
             if output.is_none() && frame.index > 1 {
-                // Retention has deleted the earlier entries. The term of the last one is unknown,
-                // but no member has that entry to compare it with.
+                // The log's first entry is not the group's first, so retention has deleted earlier
+                // ones. The term of the last deleted entry is unknown. Using this entry's term is
+                // safe, because no member has the deleted entry to compare it with.
                 let last_compacted = RaftEntryId {
                     index: frame.index - 1,
                     term: frame.term,
@@ -389,7 +400,8 @@ impl JavaDLedgerStore {
                 write_compacted_mark(dir, last_compacted, frame.phy_offset)?;
             }
 
-            // A gap before the entry is padding, so the entry starts the next file.
+            // Start an output file for the first entry, and after each gap. A gap is the padding at
+            // the end of a source file, and becomes a blank record.
             if output.is_none() || frame.phy_offset != converted_end {
                 if let Some(mut full_file) = output.take() {
                     full_file.append(&record::blank(frame.phy_offset - converted_end))?;
@@ -410,6 +422,7 @@ impl JavaDLedgerStore {
             })
         })?;
 
+        // Reading stops silently at a damaged entry, so check that it reached the end.
         if converted_end != self.end() {
             return Err(StoreError::Damaged(format!(
                 "the log is damaged at position {converted_end}: convert another member"
@@ -447,8 +460,9 @@ fn list_leftovers(dir: &Path) -> Result<Vec<PathBuf>, StoreError> {
     Ok(paths)
 }
 
-/// Reads the entry at `position` of a file that ends at `end`. Returns our header for it, or `None`
-/// for padding and for anything else that is not a complete entry.
+/// Reads the entry at `position` of the log from a file that ends at `end`, and leaves its record
+/// in `body`. Returns our header for it, or `None` for padding and for anything else that is not a
+/// complete entry.
 fn read_entry(
     file: &mut impl io::Read,
     position: u64,
@@ -496,8 +510,8 @@ fn parse_header(bytes: &[u8], position: u64) -> Option<RaftFrameHeader> {
     is_valid.then_some(frame)
 }
 
-/// Writes a new file that gets the length, permissions and modification time of a source file.
-/// Retention depends on that time.
+/// Writes a new file that gets the length, permissions and modification time of a source file. The
+/// modification time matters because retention deletes files by their age.
 struct FileCopyWriter<'a> {
     file: File,
     path: PathBuf,
@@ -555,8 +569,8 @@ impl<'a> FileCopyWriter<'a> {
     }
 }
 
-/// Copies and syncs the content of a directory, without the files and directories that have these
-/// device and inode numbers.
+/// Recursively copies and syncs the content of a directory. Leaves out `lost+found`, and the files
+/// and directories whose device and inode numbers are in `excluded_inodes`.
 fn copy_dir(
     from: &Path,
     to: &Path,
@@ -605,7 +619,8 @@ fn copy_file(from: &Path, to: PathBuf, disk: &dyn Disk) -> Result<(), StoreError
     copy.finish()
 }
 
-/// The files of a log that is spread over these directories, in their order.
+/// The start position and path of each file of a log that is spread over these directories, sorted
+/// by position.
 fn list_log(dirs: &[impl AsRef<Path>]) -> Result<Vec<(u64, PathBuf)>, StoreError> {
     let mut files = BTreeMap::new();
     for dir in dirs.iter().map(AsRef::as_ref) {

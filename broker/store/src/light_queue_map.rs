@@ -7,8 +7,8 @@ use hashbrown::HashTable;
 
 use crate::commit_log::lmq::{LITE_QUEUE_PREFIX, split_lite_queue};
 
-/// Removed names stay in memory until they take more than this many bytes, and more than the
-/// remaining names.
+/// The arena of names is compacted when the removed names take more than this many bytes, and more
+/// than the remaining names.
 const MIN_GARBAGE_BYTES: usize = 4096;
 /// Number of bits of [`LightQueueMapEntry::packed_name_start_and_len`] that hold the length.
 const LENGTH_BITS: u32 = 16;
@@ -210,6 +210,8 @@ impl<V: Default> LightQueueMap<V> {
             _ => format!("{LITE_QUEUE_PREFIX}{parent}$"),
         };
         let prefix_len = full_name.len();
+
+        // The cursor is an index into the slots. A free slot has no name, and is skipped.
         for slot in table.slots.get(cursor..end)? {
             if slot.packed_name_start_and_len != 0 {
                 full_name.truncate(prefix_len);

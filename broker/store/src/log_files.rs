@@ -54,7 +54,8 @@ pub struct DurableCommitLogRange {
 
 impl ReadOnlyCommitLog {
     /// Finds the log of the store in `root`. `commit_log` is the value of `storePathCommitLog` or
-    /// `storePathDLedgerCommitLog`, if that key is set.
+    /// `storePathDLedgerCommitLog`, if that key is set. Without it, the log is in the only
+    /// directory named `dledger-<member>`, or in `commitlog` if there is no such directory.
     ///
     /// # Errors
     ///
@@ -89,6 +90,8 @@ impl ReadOnlyCommitLog {
                 root.display()
             )));
         }
+
+        // Only the Java broker keeps a member's log in a subdirectory `data`.
         if dir.join("data").is_dir() {
             return Err(StoreError::Unsupported(format!(
                 "{} is the log of a DLedger group of the Java broker, which cannot be backed up",
@@ -96,6 +99,7 @@ impl ReadOnlyCommitLog {
             )));
         }
 
+        // A dledger log at a custom path is recognized by its file `compacted`.
         Ok(Self {
             root: root.to_owned(),
             is_dledger: member_dirs.contains(&dir) || dir.join(COMPACTED_FILE).exists(),
@@ -113,7 +117,9 @@ impl ReadOnlyCommitLog {
         &self.dir
     }
 
-    /// The part of the log that is final, and has no gap.
+    /// Returns the part of the log that can be backed up: from the first file after the last gap,
+    /// up to the end of what is on disk and, in a dledger group, committed. The range is empty if
+    /// the log has no files.
     ///
     /// # Errors
     ///
@@ -130,6 +136,7 @@ impl ReadOnlyCommitLog {
             }
         }
 
+        // Ignore foreign files, whose start position is not a multiple of the file size.
         let Some(segment_size) = common_size(&files) else {
             return Ok(DurableCommitLogRange::default());
         };
@@ -156,8 +163,12 @@ impl ReadOnlyCommitLog {
         })
     }
 
-    /// The position up to which the log is final: certainly on disk and, in a dledger group,
-    /// committed.
+    /// Returns the position up to which the log is final: certainly on disk and, in a dledger
+    /// group, committed.
+    ///
+    /// The saved flush state says how much is on disk; without it, the file `offsets` gives a lower
+    /// bound. `offsets` also says how much has entered the queues, which only committed entries do.
+    /// Fails if the files give no usable position even after retries.
     fn durable_end(&self) -> Result<u64, StoreError> {
         // A broker may be writing these files, so retry until they are consistent with each other.
         for _ in 0..READ_ATTEMPTS {
@@ -173,11 +184,11 @@ impl ReadOnlyCommitLog {
                         synced_end
                     });
                 }
-                (CheckpointReadResult::Nothing, Some(synced_end)) => {
+                (CheckpointReadResult::Unavailable, Some(synced_end)) => {
                     // Without saved offsets, no entry of a dledger log is known to be committed.
                     return Ok(if self.is_dledger { 0 } else { synced_end });
                 }
-                (CheckpointReadResult::Nothing, None) | (CheckpointReadResult::Outdated, _) => {
+                (CheckpointReadResult::Unavailable, None) | (CheckpointReadResult::Outdated, _) => {
                     runtime::thread::sleep(READ_RETRY_DELAY);
                 }
             }
@@ -191,7 +202,8 @@ impl ReadOnlyCommitLog {
     }
 
     /// Whether a broker in another process, ours or Apache's, has locked the store. Do not call it
-    /// in a broker's process, which would lose its own lock (fcntl(2)).
+    /// in a broker's process: it opens and closes the lock file, which releases that process's own
+    /// lock (fcntl(2)).
     ///
     /// # Errors
     ///
@@ -220,6 +232,7 @@ impl ReadOnlyCommitLog {
     pub fn min_phy_offset(&self) -> Result<u64, StoreError> {
         let bases = numbered_files(&self.dir).map_err(|e| StoreError::io("list", &self.dir, e))?;
 
+        // `start..end` is the latest run of consecutive files that have records.
         let mut start = 0;
         let mut end = 0;
         for base in bases {
@@ -246,7 +259,8 @@ impl ReadOnlyCommitLog {
     /// If the files of the log cannot be listed or read.
     pub fn last_record(&self) -> Result<Option<(u64, Vec<u8>)>, StoreError> {
         let bases = numbered_files(&self.dir).map_err(|e| StoreError::io("list", &self.dir, e))?;
-        // The last files may have been created in advance.
+        // The last files may have been created in advance and be empty, so go back until a file has
+        // a record.
         for base in bases.into_iter().rev() {
             let path = self.dir.join(file_name(base));
             let last_record =
@@ -344,8 +358,8 @@ fn last_record_of_file(path: &Path, base: u64) -> io::Result<Option<(u64, Vec<u8
     Ok(Some((base + file_offset, bytes)))
 }
 
-/// Removes the messages that were stored after `until_ms`, and an incomplete message at the end.
-/// The log must end at `end`, and no broker may be using it. Returns the new end.
+/// Removes the messages that were stored after `until_ms`, if given, and an incomplete message at
+/// the end. The log must end at `end`, and no broker may be using it. Returns the new end.
 ///
 /// # Errors
 ///
@@ -357,10 +371,10 @@ pub fn truncate_log(
     until_ms: Option<i64>,
 ) -> Result<u64, StoreError> {
     let log = CommitLogSegments::open(dir.to_owned(), segment_size, Arc::new(RealDisk))?;
-    // Damage below this position does not end the log.
-    log.set_known_min_end(end);
+    // Make the scan skip damage before `end`, instead of taking it for the end of the log.
+    log.set_known_end_offset(end);
 
-    // Start the scan at the newest segment whose first record stays.
+    // Only the end of the log needs a scan: start at the newest segment whose first record is kept.
     let is_first_record_kept = |base| -> Result<bool, StoreError> {
         let mut head = [0; record::STORE_TIMESTAMP_HEAD];
         let read_len = log
@@ -377,6 +391,7 @@ pub fn truncate_log(
         }
     }
 
+    // The log is cut at the first record that is too late or incomplete.
     let mut first_removed_position = None;
     let scan_end = crate::commit_log::scan::scan(&log, scan_start, end, |position, record, _| {
         let is_late = until_ms.is_some_and(|until| record.store_timestamp > until);
@@ -405,9 +420,9 @@ fn sync_segments(log: &CommitLogSegments) -> Result<(), StoreError> {
 /// and no broker uses it. Removes what was stored after `until_ms`, and an incomplete entry at the
 /// end. Returns the new end.
 ///
-/// - Only messages have a timestamp. A change of topics, groups or users is kept if a later message
-///   is kept, or if it ends at or before `known_end`, a position that the log had reached by
-///   `until_ms`.
+/// - Only messages have a timestamp. So a change of topics, groups or users is kept if a later
+///   message is kept, or if it ends at or before `known_end`, a position that the log had reached
+///   by `until_ms`. Without `until_ms`, all changes are kept.
 /// - All entries get the same term, which is lower than every term of the new group. So two members
 ///   agree about an entry of the old group wherever their backups end, and never mistake it for an
 ///   entry of the new group.
@@ -447,8 +462,12 @@ pub fn init_dledger_group(
     Ok(new_end)
 }
 
-/// Gives each entry up to `end` and `until_ms` its [restored header](restored_header). Returns the
-/// last entry to keep. [`init_dledger_group`] describes the parameters.
+/// Gives each complete entry before `end` its [restored header](restored_header), and stops at the
+/// first message that was stored after `until_ms`. Returns the original header of the last entry to
+/// keep, or `None` if no entry is kept.
+///
+/// `known_end` is a position that the log had reached by `until_ms`. It decides about trailing
+/// entries without messages, which have no timestamp.
 fn rewrite_frame_headers(
     log: &CommitLogSegments,
     dir: &Path,
@@ -468,8 +487,9 @@ fn rewrite_frame_headers(
             .read(position, &mut head)
             .map_err(|e| StoreError::io("read", &segment.path, e))?;
 
-        // Ignore the header's CRC: a backup may have one part of a header from before an earlier
-        // restore, and the other part from after it. The backup's objects have their own checksums.
+        // Ignore the header's CRC. If the log was restored before, a backup may have one part of a
+        // header from before that rewrite and the other part from after it. The backup's objects
+        // have their own checksums.
         let parsed_frame = RaftFrameHeader::parse_without_crc(&head[..read_len])
             .filter(|frame| frame.phy_offset == position);
         let is_incomplete = match parsed_frame {
@@ -484,13 +504,14 @@ fn rewrite_frame_headers(
             previous_frame.is_none_or(|previous| frame.index == previous.index + 1)
         });
         let Some(frame) = next_frame else {
+            // Every file must start with the next entry.
             if position == segment.base_offset {
                 return Err(StoreError::Damaged(format!(
                     "{}: an entry of the log is missing at {position}",
                     segment.path.display()
                 )));
             }
-            // The rest of the file is padding.
+            // Elsewhere in a file, anything but the next entry is taken for padding.
             position = segment.end();
             continue;
         };
@@ -520,9 +541,13 @@ fn rewrite_frame_headers(
         }
 
         previous_frame = Some(frame);
+
+        // An entry without messages is kept if it is known to be early enough, or once a later
+        // message is kept.
         if has_messages || until_ms.is_none() || frame.end() <= known_end {
             last_kept_frame = Some(frame);
         }
+
         position = frame.end();
     }
     Ok(last_kept_frame)
@@ -543,18 +568,20 @@ fn restored_header(frame: RaftFrameHeader) -> RaftFrameHeader {
 /// Normalizes an arbitrary range of a dledger group's log, so that the range gives the same bytes
 /// before and after [`init_dledger_group`].
 ///
-/// Use the result only for comparisons. Headers that the borders of the range may split are zeroed,
-/// and a message body that happens to contain a header is changed, too.
+/// Use the result only for comparisons. Each complete header is replaced by its restored form, even
+/// if it is really part of a message body. Bytes at either end of the range that may belong to a
+/// split header are zeroed.
 pub fn normalize_dledger_log(bytes: &mut [u8]) {
-    let mut partial_header_len = bytes.len().min(FRAME_HEADER - 1);
+    let mut leading_unknown_len = bytes.len().min(FRAME_HEADER - 1);
     let mut position = 0;
     while position < bytes.len() {
         let rest = &mut bytes[position..];
         if let Some(frame) = RaftFrameHeader::parse(rest) {
             rest[..FRAME_HEADER].copy_from_slice(&restored_header(frame).header());
-            partial_header_len = partial_header_len.min(position);
+            leading_unknown_len = leading_unknown_len.min(position);
             position += FRAME_HEADER;
         } else {
+            // Zero a header that is cut off by the end of the range.
             if rest.len() < FRAME_HEADER && begins_frame(rest) {
                 rest.fill(0);
             }
@@ -562,8 +589,10 @@ pub fn normalize_dledger_log(bytes: &mut [u8]) {
         }
     }
 
-    // The range may begin with the tail of a header, which cannot be recognized.
-    bytes[..partial_header_len].fill(0);
+    // The range may begin with the tail of a header, which cannot be recognized. So zero the bytes
+    // that could be such a tail: those before the first complete header, up to one byte less than a
+    // header.
+    bytes[..leading_unknown_len].fill(0);
 }
 
 #[cfg(test)]

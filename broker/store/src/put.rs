@@ -55,7 +55,8 @@ pub struct PutMessage<'a> {
     pub body: &'a [u8],
     /// Pairs of the form `name 0x01 value`, separated by `0x02`.
     pub properties: &'a [u8],
-    /// What the queue's unit holds: the tag hash, or the due time of a delayed message.
+    /// The last field of the message's unit in its queue: the tag hash, or the delay from which the
+    /// store calculates the due time.
     pub tags_code: TagsCode,
     /// Value of the property UNIQ_KEY, or empty.
     pub unique_key: &'a str,
@@ -101,7 +102,8 @@ pub struct DispatchedMessage {
     pub phy_offset: u64,
     /// Length of the whole record in bytes.
     pub size: u32,
-    /// What the queue's unit holds: the tag hash, or the due time of a delayed message.
+    /// The last field of the record's unit in its queue: the tag hash, or the due time of a delayed
+    /// message.
     pub tags_code: i64,
     /// Time of the append, in milliseconds since the epoch.
     pub store_timestamp: i64,

@@ -6,8 +6,9 @@
 //! the start follows upstream's rules (`CommitLog.recoverNormally` and `recoverAbnormally`). If the
 //! offsets describe [another log](identity), everything is rebuilt.
 //!
-//! The log ends at the first position without a valid record. If the log is known to be longer,
-//! this part is damaged and is skipped. Everything after the end is overwritten with zeros.
+//! The log ends at the first position without a valid record, unless the log is known to be longer:
+//! then the invalid bytes are damage, and the scan skips them. Everything after the end is
+//! overwritten with zeros.
 
 pub(crate) mod checkpoint;
 pub(crate) mod flush_mark;
@@ -59,7 +60,7 @@ pub(crate) struct StoreRecoveryResult {
     pub(crate) queue_manifest_end_phy_offset: u64,
     /// The saved offsets were valid, and nothing below them was lost.
     pub(crate) was_recovery_checkpoint_valid: bool,
-    /// Queues were missing and were rebuilt, so what the checkpoint says about them is stale.
+    /// Queues were rebuilt, completely or in part, so the checkpoint's timestamp for them is stale.
     pub(crate) queues_rebuilt: bool,
     /// The log is not the one that the store had before, or records that were on disk are gone.
     pub(crate) was_log_replaced: bool,
@@ -75,9 +76,10 @@ pub(crate) struct PreviousStop {
 
 /// Returns a position that the log certainly reached, even if parts before it are damaged.
 ///
-/// After a clean stop, that is at least the start of the last file with a record. After any other
-/// stop, it is the highest position that was certainly on disk, according to the flushed offset,
-/// the saved offsets, the checkpoint and the limit of unflushed bytes.
+/// After a clean stop, the result is the dispatched position of the saved offsets, or just past the
+/// start of the last file with a record if that is higher. After any other stop, it is the highest
+/// position that was certainly on disk, according to the flushed offset, the saved offsets, the
+/// checkpoint and the limit of unflushed bytes.
 fn known_min_end(
     log: &CommitLogSegments,
     config: &StoreConfig,
@@ -99,12 +101,18 @@ fn known_min_end(
         return Ok(dispatched_end.max(min_end_by_files));
     }
 
+    // Flow control limits how many bytes can wait for a sync. So the log was on disk up to that
+    // many bytes before any position that it reached.
     let max_unflushed_bytes = config.max_unflushed_bytes + config.tail_cache_bytes as u64;
-    Ok(saved_offsets
-        .map_or(0, |offsets| offsets.dispatch_synced_phy_offset)
-        .max(previous_stop.flushed_offset)
-        .max(start_by_time(log, checkpoint)?)
-        .max(min_end_by_files.saturating_sub(max_unflushed_bytes)))
+    let synced_by_limit = min_end_by_files.saturating_sub(max_unflushed_bytes);
+    let synced_by_offsets = saved_offsets.map_or(0, |offsets| offsets.dispatch_synced_phy_offset);
+    let synced_by_checkpoint = start_by_time(log, checkpoint)?;
+
+    Ok(previous_stop
+        .flushed_offset
+        .max(synced_by_offsets)
+        .max(synced_by_checkpoint)
+        .max(synced_by_limit))
 }
 
 /// Appends the index hashes of a record's keys to `out`.
@@ -131,7 +139,7 @@ pub(crate) fn index_hashes(
 
 /// Converts a record from the log into the form that queues and index need. Returns `None` if the
 /// record names an invalid queue.
-pub(crate) fn arrival(
+pub(crate) fn to_dispatched_message(
     queues: &ConsumeQueueStore,
     record: &StoredRecord<'_>,
     config: &StoreConfig,
@@ -166,12 +174,12 @@ pub(crate) fn arrival(
     }))
 }
 
-/// Derives from a record's [`arrival`] one entry for each light queue that contains the record, or
-/// that the record removes.
-pub(crate) fn light_arrivals(
+/// Returns a copy of `message`, the record's entry for its own queue, for each light queue that
+/// contains the record or that the record removes.
+pub(crate) fn light_queue_messages(
     queues: &ConsumeQueueStore,
     record: &StoredRecord<'_>,
-    arrival: &DispatchedMessage,
+    message: &DispatchedMessage,
 ) -> Vec<DispatchedMessage> {
     lmq::lmq_offsets(record)
         .into_iter()
@@ -181,22 +189,23 @@ pub(crate) fn light_arrivals(
             queue_offset,
             in_consume_queue: queue_offset != lmq::REMOVED,
             index_key_hashes: smallvec::SmallVec::new(),
-            ..arrival.clone()
+            ..message.clone()
         })
         .collect()
 }
 
 /// The consume queue unit that points to this record.
-pub(crate) fn unit(arrival: &DispatchedMessage) -> CqUnit {
+pub(crate) fn queue_unit(message: &DispatchedMessage) -> CqUnit {
     CqUnit {
-        phy_offset: arrival.phy_offset as i64,
-        size: arrival.size as i32,
-        tags_code: arrival.tags_code,
+        phy_offset: message.phy_offset as i64,
+        size: message.size as i32,
+        tags_code: message.tags_code,
     }
 }
 
 /// Returns where to start the scan after an unclean stop, by upstream's rule: at the newest file
-/// whose first record is not newer than the checkpoint's safe timestamp.
+/// whose first record is not newer than the checkpoint's safe timestamp. If there is no such file,
+/// the scan starts at the beginning of the log.
 ///
 /// Unlike upstream, this requires a complete record, because a partly written one can have any
 /// timestamp. It also ignores files written after the clock was set back, which only look older
@@ -206,6 +215,7 @@ fn start_by_time(log: &CommitLogSegments, checkpoint: &StoreCheckpoint) -> Resul
     let mut candidate_bases = Vec::new();
     let mut latest_timestamp = i64::MIN;
 
+    // Collect the files that are old enough, from the oldest to the newest.
     for segment in log.all().iter().filter(|s| !s.is_missing) {
         let mut head = [0; record::STORE_TIMESTAMP_HEAD];
         let Some(first_position) = first_record(log, segment.base_offset)? else {
@@ -220,11 +230,15 @@ fn start_by_time(log: &CommitLogSegments, checkpoint: &StoreCheckpoint) -> Resul
                 candidate_bases.push(segment.base_offset);
                 latest_timestamp = time;
             }
+            // The file is too new, or was written after the clock was set back. If its first record
+            // is complete, the timestamp is real, and no later file is a candidate either.
             Some(_) if is_valid_scan_start(log, segment.base_offset)? => break,
+            // The first record is incomplete, so its timestamp means nothing.
             _ => {}
         }
     }
 
+    // Choose the newest candidate whose first record is complete.
     for base in candidate_bases.into_iter().rev() {
         if is_valid_scan_start(log, base)? {
             return Ok(base);
@@ -268,8 +282,9 @@ fn has_synced_part(
     }
 }
 
-/// Position of the first record in a segment. In a Raft log, this skips frame headers and frames
-/// without records.
+/// Position of the first record in the segment that starts at `base`. In a plain log, that is
+/// `base` itself. In a Raft log, this skips frame headers and frames without records, and returns
+/// `None` if no frame with records follows.
 fn first_record(log: &CommitLogSegments, base: u64) -> Result<Option<u64>, StoreError> {
     let mut position = base;
     loop {
@@ -303,6 +318,8 @@ pub(crate) fn recover(
         return recovery.reset_for_empty_log();
     }
 
+    // Tell the scan up to where it must skip invalid bytes as damage, instead of taking them for
+    // the end of the log.
     if config.raft_log.is_none() {
         let min_end = known_min_end(
             log,
@@ -311,9 +328,10 @@ pub(crate) fn recover(
             saved_offsets.as_ref(),
             previous_stop,
         )?;
-        log.set_known_min_end(min_end);
+        log.set_known_end_offset(min_end);
     }
 
+    // If the saved offsets describe another log, so do queues and index.
     let inputs = gather_inputs(log, queues, previous_stop.was_clean, saved_offsets)?;
     if inputs.is_other_log {
         tracing::warn!(
@@ -326,11 +344,15 @@ pub(crate) fn recover(
     // Bring the index and the light queues up to the position where the replay begins.
     let plan = recovery.plan_replay(&inputs, checkpoint)?;
     recovery.catch_up_index(&plan, inputs.min_phy_offset)?;
+
+    // Without saved offsets that match at least the synced part of the log, another broker may have
+    // written the log.
     let may_be_foreign_log =
         inputs.recovery_checkpoint.is_none() && inputs.records_lost_after_phy_offset.is_none();
     let light_queues_end = plan.queue_start.min(plan.committed_end);
     light_queues::catch_up(log, queues, config, light_queues_end, may_be_foreign_log)?;
 
+    // Dispatch the rest of the log, which also finds its end, and remove everything after that end.
     let replay = recovery.replay_log(&plan)?;
     recovery.truncate_after(&replay, &inputs)?;
     recovery.finish(&inputs, &plan, &replay)
@@ -406,8 +428,9 @@ impl Recovery<'_> {
         })
     }
 
-    /// Decides where the replay starts for the queues and for the index. Also clears an index that
-    /// has lost files, and tells the queues what content to expect when they are loaded.
+    /// Decides where the replay starts for the queues and for the index, and up to where it may
+    /// dispatch records. Also clears an index that has lost files, and tells the queues what
+    /// content to expect when they are loaded.
     fn plan_replay(
         &self,
         inputs: &StoreRecoveryInputs,
@@ -423,41 +446,52 @@ impl Recovery<'_> {
                 "consume queues are missing, rebuilding all of them from the log"
             );
         }
-        let queue_start = match inputs.for_queues() {
+        let queue_start = match inputs.queue_recovery_start() {
             QueueRecoveryStart::At(position) => position,
             QueueRecoveryStart::NewestInQueues => self.queues.max_phy_offset()?,
             QueueRecoveryStart::ByCheckpoint => start_by_time(self.log, checkpoint)?,
         };
 
-        // The table of queues is valid only together with the saved offsets.
-        let mut manifest = if saved_offsets.is_some() {
+        // The table of queues lists each queue's range of offsets and the index files, as of the
+        // last sync. It is valid only together with the saved offsets.
+        let mut queue_table = if saved_offsets.is_some() {
             let path = self.config.root.join(QUEUE_TABLE);
             queue_table::read(&path).map_err(|e| StoreError::io("read", path, e))?
         } else {
             queue_table::QueueTable::default()
         };
 
+        // The index has a start of its own. If it has lost files, clear it first, so that it is
+        // rebuilt from the beginning of the log.
         if let Some(index) = self.index
-            && index.lost_files(&manifest.index_file_names, inputs.min_phy_offset)
+            && index.has_lost_files(&queue_table.index_file_names, inputs.min_phy_offset)
         {
             tracing::warn!("index files are missing, rebuilding the index from the log");
-            index.clear(&manifest.index_file_names)?;
+            index.clear(&queue_table.index_file_names)?;
         }
         let last_indexed_phy_offset = self.index.and_then(IndexService::last_phy);
         let index_start = self.index.map_or(u64::MAX, |index| {
-            inputs.for_index(last_indexed_phy_offset, index.is_newest_file_empty())
+            inputs.index_recovery_start(last_indexed_phy_offset, index.is_newest_file_empty())
         });
 
+        // The replay does not repair units below `queue_start`. So tell the queues which units they
+        // must have, and each can notice a loss when it is loaded. That is not needed if the replay
+        // starts before the synced position, because all queues are then rebuilt.
         if let Some(offsets) = saved_offsets
             && queue_start >= offsets.dispatch_synced_phy_offset
         {
             let unsynced_range = offsets.queue_manifest_end_phy_offset..queue_start;
-            expect_unsynced_units(self.log, self.queues, unsynced_range, &mut manifest.queues)?;
-            self.queues.set_expected(manifest.queues);
+            expect_unsynced_units(
+                self.log,
+                self.queues,
+                unsynced_range,
+                &mut queue_table.queues,
+            )?;
+            self.queues.set_expected(queue_table.queues);
         }
 
-        // Only committed entries are added to queues, so everything that was dispatched is
-        // committed.
+        // In a Raft log, the replay dispatches only committed entries. The previous process did the
+        // same, so everything that it dispatched is known to be committed, too.
         let dispatched_end = saved_offsets.map_or(0, |offsets| offsets.dispatched_phy_offset);
         let committed_end = match self.config.raft_log {
             Some(raft_log) => raft_log.committed_phy_offset.max(dispatched_end),
@@ -510,6 +544,7 @@ impl Recovery<'_> {
     }
 
     /// Scans the log from the queues' start to its end, and dispatches the committed records.
+    /// Returns where the log ends, and what the scan found on the way.
     fn replay_log(&self, plan: &ReplayPlan) -> Result<ReplayOutcome, StoreError> {
         let log_start = self.log.min_offset();
         let mut last_dispatched_record = None;
@@ -523,9 +558,13 @@ impl Recovery<'_> {
             |position, record, _| {
                 record_count += 1;
                 last_store_timestamp = Some(record.store_timestamp);
+
+                // An entry of a Raft log that may not be committed stays in the log, but enters
+                // neither queues nor index.
                 if position >= plan.committed_end {
                     return Ok(());
                 }
+
                 last_dispatched_record = Some(LastRecord {
                     phy_offset: position,
                     store_timestamp: record.store_timestamp,
@@ -534,6 +573,7 @@ impl Recovery<'_> {
             },
         )?;
 
+        // Padding after the last entry is not part of a Raft log.
         let end_phy_offset = match self.config.raft_log {
             Some(_) => frame::unpadded_end(self.log, scan_end)?,
             None => scan_end,
@@ -568,14 +608,18 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Removes everything after the end of the log, and all that queues and index hold from the
-    /// confirm offset on.
+    /// Truncates the log at the end that the replay found. Removes from queues and index all
+    /// entries for records from the confirm offset on, and from the light queues also those for
+    /// expired records.
     fn truncate_after(
         &self,
         replay: &ReplayOutcome,
         inputs: &StoreRecoveryInputs,
     ) -> Result<(), StoreError> {
         let confirm_offset = replay.confirm_offset;
+
+        // Each queue drops its obsolete units when it is loaded. A Raft log without saved offsets
+        // does not wait for that, and truncates all its queues now.
         self.queues.set_obsolete_from(confirm_offset);
         if self.config.raft_log.is_some() && inputs.recovery_checkpoint.is_none() {
             self.queues.truncate_to(confirm_offset)?;
@@ -590,6 +634,7 @@ impl Recovery<'_> {
 
         self.log.truncate(replay.end_phy_offset)?;
 
+        // Add the replay's pending keys to the index first, so that `last_phy` includes them.
         if let Some(index) = self.index {
             ignore_disk_full(index.catch_up())?;
             if index.last_phy().is_some_and(|last| last >= confirm_offset) {
@@ -635,40 +680,52 @@ impl Recovery<'_> {
         plan: &ReplayPlan,
         replay: &ReplayOutcome,
     ) -> Result<StoreRecoveryResult, StoreError> {
+        // If the replay dispatched nothing, the last record is still the one that the saved offsets
+        // name.
         let last_record = match replay.last_dispatched_record {
             Some(record) => Some(record),
             None => self.saved_last_record(inputs, replay.end_phy_offset)?,
         };
 
-        // The saved offsets stay valid if the replay began exactly at them.
+        // The saved offsets stay valid if none of their data can be missing, the replay began
+        // exactly at them, and the log still reaches them.
         let valid_offsets = inputs.complete_offsets().filter(|offsets| {
             offsets.dispatched_phy_offset == plan.queue_start
                 && offsets.dispatched_phy_offset <= replay.end_phy_offset
         });
         if valid_offsets.is_none() && self.queues.has_unverified_queues() {
-            // The table of queues will be deleted. Rebuild now what it shows to be missing.
+            // The table of queues will be deleted together with the invalid offsets. Load all
+            // queues now, which compares them with the table and rebuilds their missing units, and
+            // sync the result.
             self.queues.load_all()?;
             self.queues.write_dirty(u64::MAX)?;
             self.queues.sync()?;
         }
 
+        // Find up to where queues and index are on disk (a clean stop has synced all that it
+        // dispatched), and up to where the table of queues includes the records.
         let saved_offsets = inputs.recovery_checkpoint.as_ref();
         let synced_end = match inputs.complete_offsets() {
             Some(offsets) if inputs.was_clean_shutdown => offsets.dispatched_phy_offset,
             _ => saved_offsets.map_or(0, |offsets| offsets.dispatch_synced_phy_offset),
         };
-        let manifest_end = valid_offsets.map_or(plan.queue_start, |offsets| {
+        let queue_table_end = valid_offsets.map_or(plan.queue_start, |offsets| {
             offsets.queue_manifest_end_phy_offset
         });
 
+        // In each of the following three cases, the checkpoint's timestamp for the queues is stale.
+        // First, queues were missing and have been rebuilt.
         let were_queues_missing =
             inputs.queue_count == 0 || inputs.lacks_queues() || inputs.is_other_log;
-        // A clean stop leaves no record to dispatch, so this checkpoint was written for another
-        // log.
+
+        // Second, the checkpoint was written for another log, because a clean stop leaves no record
+        // to dispatch.
         let is_checkpoint_wrong =
             inputs.was_clean_shutdown && saved_offsets.is_none() && replay.record_count > 0;
-        // Without saved offsets, the next start would begin at the checkpoint. That may lie after
-        // units that were replaced here and are not on disk yet.
+
+        // Third, the saved offsets are discarded. The next start would then begin at the
+        // checkpoint, which may lie after units that the replay has replaced and that are not on
+        // disk yet.
         let had_offsets = saved_offsets.is_some() || inputs.records_lost_after_phy_offset.is_some();
         let are_offsets_discarded = had_offsets && valid_offsets.is_none();
 
@@ -681,7 +738,7 @@ impl Recovery<'_> {
                 .or(last_record.map(|record| record.store_timestamp)),
             scanned_record_count: replay.record_count,
             dispatch_synced_phy_offset: synced_end.min(plan.queue_start).min(replay.confirm_offset),
-            queue_manifest_end_phy_offset: manifest_end.min(replay.confirm_offset),
+            queue_manifest_end_phy_offset: queue_table_end.min(replay.confirm_offset),
             was_recovery_checkpoint_valid: valid_offsets.is_some(),
             queues_rebuilt: were_queues_missing || is_checkpoint_wrong || are_offsets_discarded,
             was_log_replaced: inputs.is_other_log,
@@ -689,8 +746,9 @@ impl Recovery<'_> {
     }
 }
 
-/// Extends the table of queues, which dates from the last sync, by the records that were dispatched
-/// since then and that recovery skips. So the loss of their units is noticed, too.
+/// Extends `expected_ranges`, which come from the table of queues and date from the last sync, by
+/// the records in `unsynced_range`. These records were dispatched after that sync and are not
+/// replayed, so the loss of their units would otherwise go unnoticed.
 fn expect_unsynced_units(
     log: &CommitLogSegments,
     queues: &ConsumeQueueStore,
@@ -710,7 +768,9 @@ fn expect_unsynced_units(
     Ok(())
 }
 
-/// Checks the saved offsets against the log.
+/// Collects what recovery knows before its scan, and checks the saved offsets against the log. They
+/// either match it, describe another log, or describe this log before it lost records that were not
+/// synced. Only offsets that match are included in the result.
 fn gather_inputs(
     log: &CommitLogSegments,
     queues: &ConsumeQueueStore,
@@ -721,7 +781,9 @@ fn gather_inputs(
         min_phy_offset: log.min_offset(),
         last_segment_end: log.last_end(),
         was_clean_shutdown,
-        // The index of the light queues alone does not prove that the other queues exist.
+        // `count_on_disk` counts the index of the light queues as one queue. If there is no
+        // ordinary queue, report none at all, because that index does not prove that the ordinary
+        // queues were kept.
         queue_count: match queues.count() {
             0 => 0,
             _ => queues.count_on_disk() as u64,
@@ -732,20 +794,28 @@ fn gather_inputs(
         return Ok(inputs);
     };
 
-    let is_intact = was_clean_shutdown || is_same_boot(&saved_offsets.os_boot_id);
-    let names_record = (log.min_offset()..u64::MAX).contains(&saved_offsets.last_record_phy_offset);
+    // Unsynced data can be lost only if the machine went down while the store was open.
+    let is_unsynced_data_intact = was_clean_shutdown || is_same_boot(&saved_offsets.os_boot_id);
+    let names_unexpired_record =
+        (log.min_offset()..u64::MAX).contains(&saved_offsets.last_record_phy_offset);
     if offsets_are_valid(log, &saved_offsets)? {
-        inputs.is_checkpointed_data_intact = is_intact;
+        inputs.is_checkpointed_data_intact = is_unsynced_data_intact;
         inputs.recovery_checkpoint = Some(saved_offsets);
-    } else if (is_intact && names_record) || !has_synced_part(log, &saved_offsets)? {
-        // A power cut does not explain the difference.
+    } else if (is_unsynced_data_intact && names_unexpired_record)
+        || !has_synced_part(log, &saved_offsets)?
+    {
+        // A power cut does not explain the mismatch: either there was none, or the log differs even
+        // in its synced part.
         inputs.is_other_log = true;
     } else if is_valid_scan_start(log, saved_offsets.dispatch_synced_phy_offset)? {
+        // A power cut removed the newest records. The replay can start where the synced part ends.
         inputs.records_lost_after_phy_offset = Some(saved_offsets.dispatch_synced_phy_offset);
     }
     Ok(inputs)
 }
 
+/// Submits the keys of the record at `position` to the index, and writes the index if many entries
+/// are pending.
 fn dispatch_to_index(
     index: &IndexService,
     position: u64,
@@ -767,15 +837,17 @@ fn dispatch_to_index(
     Ok(())
 }
 
+/// Adds a record to its queue, unless that is a light queue, and writes the queues if many units
+/// are in memory.
 fn dispatch_to_queues(
     queues: &ConsumeQueueStore,
     record: &StoredRecord<'_>,
     config: &StoreConfig,
 ) -> Result<(), StoreError> {
-    if let Some(message) = arrival(queues, record, config)?
+    if let Some(message) = to_dispatched_message(queues, record, config)?
         && !message.queue.is_light_queue
     {
-        queues.push(&message.queue, message.queue_offset, unit(&message))?;
+        queues.push(&message.queue, message.queue_offset, queue_unit(&message))?;
         queues.sync_next_offset(&message.queue);
     }
     if queues.unwritten_units() >= REBUILD_BATCH {
@@ -797,15 +869,15 @@ pub(crate) fn ignore_disk_full(result: Result<(), StoreError>) -> Result<(), Sto
 }
 
 /// The index entries for the keys of this record.
-pub(crate) fn requests(
-    arrival: &DispatchedMessage,
+pub(crate) fn index_entries(
+    message: &DispatchedMessage,
 ) -> impl Iterator<Item = PendingIndexEntry> + '_ {
-    arrival
+    message
         .index_key_hashes
         .iter()
         .map(|hash| PendingIndexEntry {
             key_hash: *hash,
-            phy_offset: arrival.phy_offset,
-            store_timestamp: arrival.store_timestamp,
+            phy_offset: message.phy_offset,
+            store_timestamp: message.store_timestamp,
         })
 }

@@ -52,7 +52,8 @@
 //! keeps the watermarks from moving back.
 //!
 //! [`reput_from_offset`] changes between `u64::MAX` and a position only under the append lock.
-//! While it holds a position, the writer advances it, and a truncation or a new start resets it.
+//! While the field holds a position, the writer advances that position, and a truncation or a new
+//! start of the log resets it.
 //!
 //! ## Zero fill
 //!
@@ -164,8 +165,8 @@ use crate::sync::signal::{CoalescingWakeupFlag, WakeSignal};
 
 /// Interval in which [`MessageStore::wait_flushed`] asks for a sync.
 const FLUSH_REQUEST_INTERVAL: Duration = Duration::from_millis(10);
-/// Maximum number of units and index entries that may wait in memory. Above that, appends are
-/// rejected.
+/// Maximum number of units and index entries that may wait in memory. While more are waiting,
+/// appends are rejected.
 const MAX_UNDISPATCHED: usize = 4 << 20;
 /// Number of waiting index entries that wakes the dispatch thread before its interval ends.
 const INDEX_WAKE: usize = 16 << 10;
@@ -302,7 +303,8 @@ pub(crate) struct CommitLogAppendState {
     segment_end_phy_offset: u64,
     messages_to_dispatch: Vec<DispatchedMessage>,
     last_store_timestamp: i64,
-    /// Whether `append` needs an open gate, as it does in a group that elects its master.
+    /// Whether `append` is allowed only while the *gate* is open, that is, while `leader_term` is
+    /// set. This is the case in a group that elects its master.
     accepts_appends_only_as_leader: bool,
     /// The master's term or epoch while the gate is open.
     leader_term: Option<u64>,
@@ -345,7 +347,7 @@ impl StoreDirLock {
     /// Also locks the directory of the log, which the configuration of another store may name by
     /// mistake. The lock is on the directory itself, because Apache's broker accepts no other files
     /// in it.
-    fn include_log(&mut self, log_dir: &std::path::Path) -> Result<(), StoreError> {
+    fn lock_log_dir(&mut self, log_dir: &std::path::Path) -> Result<(), StoreError> {
         std::fs::create_dir_all(log_dir).map_err(|e| StoreError::io("create", log_dir, e))?;
         let directory = File::open(log_dir).map_err(|e| StoreError::io("open", log_dir, e))?;
         match runtime::descriptors::try_lock_directory(&directory) {
@@ -386,14 +388,14 @@ pub struct MessageStore {
     confirm_offset: AtomicU64,
     /// Whether the mode is [`ConfirmMode::External`].
     is_confirm_set_by_replication: AtomicBool,
-    /// In that external mode, the position up to which written records may become visible.
+    /// With [`ConfirmMode::External`], the position up to which written records may become visible.
     requested_confirm_offset: AtomicU64,
-    /// In a plain log, the position up to which the last dispatch was allowed to go. The confirm
-    /// offset may have stayed below it, because that is always the border of a record.
+    /// In a plain log, the position up to which the last dispatch was allowed to go. If this
+    /// position lies inside a record, the confirm offset has stayed below it, at a record boundary.
     last_dispatch_limit_phy_offset: AtomicU64,
-    /// If the last data came as raw bytes or received frames, records from this position on are
-    /// read back from the log to add them to queues and index. Otherwise `u64::MAX`, because
-    /// `append` already provides this information.
+    /// While the log is filled by replication (with raw bytes or received frames), records from
+    /// this position on are read back from the log to add them to queues and index. Otherwise
+    /// `u64::MAX`, because `append` hands its records to the writer directly.
     reput_from_offset: AtomicU64,
     /// Store timestamp of the last record below [`written_offset`](field@Self::written_offset).
     last_written_store_timestamp: AtomicI64,
@@ -415,7 +417,8 @@ pub struct MessageStore {
     commit_log_reset_lock: ReentrantMutex<()>,
     flush_state_file: CommitLogFlushStateFile,
     /// Up to this position, the log was written by an earlier process on the same boot. Unsynced
-    /// data below it must be written again before it is synced ([`crate::recovery::flush_mark`]).
+    /// data below this position must be written again before it is synced
+    /// ([`crate::recovery::flush_mark`]).
     previous_run_end_phy_offset: AtomicU64,
     arrival_listeners: RwLock<Vec<MessageArrivalListener>>,
     watermark_listeners: RwLock<Vec<WatermarkListener>>,
@@ -429,18 +432,19 @@ pub struct MessageStore {
     pub(crate) are_writes_paused: AtomicBool,
     descriptor_shortage_logger: ReadErrorLogger,
     disk_usage_error_logger: ReadErrorLogger,
-    /// A round of the writer lacked disk space or a file descriptor. The next cleanup round retries
-    /// it.
+    /// A round of the writer lacked disk space or a file descriptor. The cleanup thread retries the
+    /// write when it next wakes.
     pub(crate) is_write_postponed: AtomicBool,
-    /// Only segments that end before this position may be deleted. In a Raft log, it is the end of
-    /// an entry that can no longer be removed from the log.
+    /// Only segments that end before this position may be deleted. In a Raft log, the position is
+    /// the end of an entry that can no longer be truncated. In a plain log, it is `u64::MAX`.
     pub(crate) deletable_below_phy_offset: AtomicU64,
     closed: AtomicBool,
     pub(crate) is_manual_cleanup_requested: AtomicBool,
     since_last_cleanup: Mutex<Option<Stopwatch>>,
     pub(crate) clock_step_detector: Mutex<ClockStepDetector>,
     /// Where the log ended when this broker began to accept messages as a master, and the monotonic
-    /// time of that moment or of the last deletion of a topic.
+    /// time of that moment. Deleting a topic also updates this field, see
+    /// [`Self::record_topic_deletion`].
     pub(crate) last_promotion: Mutex<Option<(u64, Duration)>>,
     lost_tail: crate::recovery::lost_tail::LostTailMarker,
     since_last_flush: Mutex<Stopwatch>,
@@ -542,10 +546,14 @@ impl MessageStore {
         let segment_end_phy_offset = log_end - log_end % log.segment_size() + log.segment_size();
 
         let boot_timestamp = clock.now_ms();
+
+        // The starting point for the next saved offsets. The count, the indexed position and the
+        // fingerprints are placeholders, which the dispatch thread fills in before it saves them.
         let recovery_checkpoint = CrashRecoveryCheckpoint {
             checkpoint,
             os_boot_id: boot_id(),
-            // Differs from every real position, so that the first round saves the offsets.
+            // Differs from every real position, so that the dispatch thread's first round sees a
+            // change and saves the offsets.
             dispatched_phy_offset: u64::MAX,
             dispatch_synced_phy_offset: recovery_result.dispatch_synced_phy_offset,
             last_record_phy_offset,
@@ -581,6 +589,9 @@ impl MessageStore {
             is_confirm_set_by_replication: AtomicBool::new(is_raft_log),
             requested_confirm_offset: AtomicU64::new(confirm_offset),
             last_dispatch_limit_phy_offset: AtomicU64::new(0),
+
+            // A member of a dledger group starts as a follower, which dispatches by reading its
+            // log.
             reput_from_offset: AtomicU64::new(if is_raft_log {
                 confirm_offset
             } else {
@@ -616,7 +627,7 @@ impl MessageStore {
             disk_usage_error_logger: ReadErrorLogger::default(),
             is_write_postponed: AtomicBool::new(false),
 
-            // Retention.
+            // Retention. A Raft log keeps all segments until their entries are known to be final.
             deletable_below_phy_offset: AtomicU64::new(if is_raft_log { 0 } else { u64::MAX }),
             is_manual_cleanup_requested: AtomicBool::new(false),
             since_last_cleanup: Mutex::new(None),
@@ -657,6 +668,8 @@ impl MessageStore {
         }
     }
 
+    /// Starts the five background threads. Each is given by its name, the signal that wakes it, the
+    /// longest time for which it sleeps, and the work of one round.
     fn start_threads(self: &Arc<Self>) -> Result<(), StoreError> {
         let flush_interval = self.config.flush_interval.max(Duration::from_millis(1));
 
@@ -761,8 +774,8 @@ impl MessageStore {
         self.try_find_queue(topic, queue_id).ok().flatten()
     }
 
-    /// Returns the queue, unless it is missing or damaged. The first access after a start reads its
-    /// files; once that has succeeded, no later one fails.
+    /// Returns the queue, or `None` if it does not exist or is damaged. The first access after a
+    /// start reads the queue's files; once that has succeeded, no later access fails.
     ///
     /// # Errors
     ///
@@ -820,8 +833,8 @@ impl MessageStore {
         result
     }
 
-    /// The offset that the next record will get, or 0 if the queue does not exist. Returns `None`
-    /// if that requires reading its files.
+    /// The offset that the queue's next record will get, or 0 if the queue does not exist. Returns
+    /// `None` if the queue's files would have to be read to find that offset.
     pub fn cached_end_offset(&self, topic: &str, queue_id: i32) -> Option<i64> {
         self.queues.cached_end_offset(topic, queue_id)
     }
@@ -1030,9 +1043,9 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Calls `read`, and retries it, blocking, as long as it fails while a queue's file could not
-    /// be opened for lack of file descriptors. The store detects the shortage itself, so the error
-    /// of `read` need not show that cause.
+    /// Calls `read`, and retries it after a pause for as long as it fails because a queue's file
+    /// cannot be opened for lack of file descriptors. The store counts such shortages itself, so
+    /// the error of `read` need not show that cause.
     ///
     /// # Errors
     ///
@@ -1079,8 +1092,8 @@ impl MessageStore {
     }
 
     /// Like [`Self::set_queue_end`], but avoids reading the queue's files, which would slow down
-    /// every start. Files that were not read since the start are assumed to be correct, unless they
-    /// have no unit.
+    /// every start. Files that were not read since the start are assumed to be correct; `end` takes
+    /// effect only if they turn out to have no unit when they are loaded.
     ///
     /// # Errors
     ///
@@ -1100,10 +1113,14 @@ impl MessageStore {
         self.set_queue_end(topic, queue_id, position, end)
     }
 
-    /// Makes a queue continue at `end`, where it ended in another store when the log had reached
-    /// `position`. A longer queue belongs to a topic that was deleted, and is emptied. A shorter
-    /// one has missed expired messages. Nothing happens if the queue has a record at or after
-    /// `position`, because that record shows the queue's offsets.
+    /// Makes a queue continue at the offset `end`, where it ended in another store when the log had
+    /// reached `position`. The queue is restarted, empty, at `end` in two cases:
+    ///
+    /// - It ends after `end`, so it belongs to a topic that was deleted.
+    /// - It is empty and ends before `end`, so it has missed messages that have expired.
+    ///
+    /// Nothing happens if the queue has a record at or after `position`, or one that waits for
+    /// dispatch, because such a record already determines the queue's offsets.
     ///
     /// # Errors
     ///
@@ -1133,6 +1150,7 @@ impl MessageStore {
             return Ok(());
         }
 
+        // The restart removes the queue's files, which recovery must not report as lost.
         let mut checkpoint = self.checkpoint.lock();
         if queue.has_files() {
             self.expect_no_queues(&mut checkpoint)?;
@@ -1154,9 +1172,9 @@ impl MessageStore {
         result
     }
 
-    /// Saves offsets that expect no queues, and removes the table of queues. Call it before
-    /// removing queue files: after a crash in between, the next start would otherwise treat them as
-    /// missing.
+    /// Saves offsets that expect no queues, and removes the table of queues. Call this before
+    /// removing queue files. Otherwise, after a crash before the offsets are next saved, recovery
+    /// would take the removed files for lost.
     fn expect_no_queues(&self, checkpoint: &mut CheckpointWriter) -> Result<(), StoreError> {
         checkpoint.recovery_checkpoint.queue_count = 0;
         checkpoint.recovery_checkpoint.queue_manifest_end_phy_offset = self.confirm_offset();
@@ -1239,7 +1257,8 @@ impl MessageStore {
 
         if self.written_offset() == self.appended_offset() {
             self.flush_state_file.record_sync(self.flushed_offset());
-            // Without this file, a Java broker trusts all files.
+            // The file `abort` marks an unclean stop. Once it is gone, a Java broker, too, trusts
+            // all files of the store.
             if let Err(error) = fs::remove_file(abort_file(&self.config)) {
                 tracing::warn!(%error, "the abort file could not be removed");
             }
@@ -1345,6 +1364,7 @@ pub(crate) fn lock(root: &std::path::Path) -> Result<StoreDirLock, StoreError> {
         }
     }
 
+    // Apache's broker writes the same word into the file.
     file.write_all(b"lock")
         .map_err(|e| StoreError::io("write", &path, e))?;
     Ok(StoreDirLock { files: vec![file] })

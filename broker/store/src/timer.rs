@@ -48,7 +48,7 @@ pub const TIMER_ROLL_TIMES: &str = "TIMER_ROLL_TIMES";
 pub const TIMER_ROLLED_FROM: &str = "TIMER_ROLLED_FROM";
 
 /// Length of a file's period in ms.
-const BUCKET_MS: i64 = 1 << 20;
+const PERIOD_MS: i64 = 1 << 20;
 /// Size of a unit in bytes. Its fields and their sizes are: due time (8), position in the log (8),
 /// size of the record (4), Java hash of the real topic (4), kind (4), CRC of the rest (4).
 const UNIT: usize = 32;
@@ -137,8 +137,9 @@ impl TimerIndexEntry {
         })
     }
 
-    /// The entry for a record, and a second one if the record replaces another. None if the record
-    /// has no time.
+    /// Returns the entry for a record and, if the record is a copy that this broker made, a second
+    /// entry that marks the original as replaced. Returns `None` unless the bytes are a record of
+    /// the timer topic with a due time.
     pub fn from_record(bytes: &[u8]) -> Option<(Self, Option<Self>)> {
         let record = StoredRecord::parse(bytes, false).filter(|r| r.topic == TIMER_TOPIC)?;
         let number = |name: &str| record.property(name)?.parse::<i64>().ok();
@@ -146,6 +147,8 @@ impl TimerIndexEntry {
             number(TIMER_ROLLED_FROM).and_then(|position| u64::try_from(position).ok());
         let due_ms = number(TIMER_OUT_MS)?;
 
+        // Only this broker's copies name their original. A record that has a roll count without an
+        // original is therefore a copy that Apache's broker made.
         let kind = if record.property(TIMER_DEL_UNIQKEY).is_some() {
             TimerRecordKind::Delete
         } else if replaced_position.is_none() && number(TIMER_ROLL_TIMES).is_some() {
@@ -172,8 +175,8 @@ impl TimerIndexEntry {
 }
 
 /// The start of the period that contains this time.
-fn bucket_of(due_ms: i64) -> i64 {
-    due_ms.max(0) / BUCKET_MS * BUCKET_MS
+fn period_start_of(due_ms: i64) -> i64 {
+    due_ms.max(0) / PERIOD_MS * PERIOD_MS
 }
 
 /// A unit in memory, without its time. One million units need 16 MB.
@@ -218,8 +221,9 @@ struct TimerIndexPeriodFile {
     pending_count_by_topic_hash: HashMap<i32, i64>,
     /// The unit of the file with the highest position.
     newest: Option<TimerIndexEntry>,
-    /// A cache for detecting duplicates while records are added again: a log position, and the
-    /// file's units from that position on that have not been added again yet.
+    /// A cache for detecting duplicates while records are added again after a crash or a promotion.
+    /// It holds a log position, and those of the file's units from that position on whose records
+    /// have not been added again yet.
     unrepeated_entries: Option<(u64, HashSet<TimerIndexEntry>)>,
 }
 
@@ -253,7 +257,8 @@ pub struct TimerIndex {
     last_appended_entry: Option<TimerIndexEntry>,
 }
 
-/// Stores `unit` in `newest` if its record comes later in the log.
+/// Stores `unit` in `newest` if its record comes later in the log. Units of the kind `Replaced` are
+/// ignored, because they have the position of another record.
 fn keep_newest(newest: &mut Option<TimerIndexEntry>, unit: &TimerIndexEntry) {
     let is_newer = newest.is_none_or(|newest| newest.phy_offset < unit.phy_offset);
     if is_newer && unit.kind != TimerRecordKind::Replaced {
@@ -262,7 +267,9 @@ fn keep_newest(newest: &mut Option<TimerIndexEntry>, unit: &TimerIndexEntry) {
 }
 
 impl TimerIndex {
-    /// Opens the directory. Messages that are due before `from_ms` are already delivered.
+    /// Opens the index in `dir`, and counts the waiting messages of each file. Messages that are
+    /// due before `from_ms` are already delivered, so files that have only such messages are
+    /// deleted.
     ///
     /// # Errors
     ///
@@ -280,11 +287,12 @@ impl TimerIndex {
 
         let mut newest = None;
         for base in numbered_files(&index.dir)? {
+            // Each file is named after the start of its period. Ignore files with other numbers.
             let period_start = i64::try_from(base).unwrap_or(i64::MAX);
-            if period_start != bucket_of(period_start) {
+            if period_start != period_start_of(period_start) {
                 continue;
             }
-            if period_start.saturating_add(BUCKET_MS) <= from_ms {
+            if period_start.saturating_add(PERIOD_MS) <= from_ms {
                 fs::remove_file(index.path(period_start))?;
                 continue;
             }
@@ -369,7 +377,8 @@ impl TimerIndex {
         }
 
         if damaged_count > 0 {
-            // The records after the last progress on disk will be added again.
+            // The damage is repaired when the records after the last synced progress are added
+            // again.
             tracing::warn!(path = %path.display(), damaged = damaged_count, "units of the timer index were not on disk");
         }
         Ok(())
@@ -385,7 +394,7 @@ impl TimerIndex {
         let mut units_by_period: BTreeMap<i64, Vec<&TimerIndexEntry>> = BTreeMap::new();
         for unit in units {
             units_by_period
-                .entry(bucket_of(unit.due_ms))
+                .entry(period_start_of(unit.due_ms))
                 .or_default()
                 .push(unit);
         }
@@ -403,6 +412,8 @@ impl TimerIndex {
         period_start: i64,
         units: &[&TimerIndexEntry],
     ) -> io::Result<()> {
+        // Write after the last complete unit, which overwrites an incomplete one at the end of the
+        // file.
         let bytes: Vec<u8> = units.iter().flat_map(|unit| unit.encode()).collect();
         let entry_count = self
             .files_by_period_start_ms
@@ -415,6 +426,8 @@ impl TimerIndex {
             .open(self.path(period_start))?
             .write_all_at(&bytes, entry_count * UNIT as u64)?;
 
+        // Update the file's counts. A period that is already loaded is not read again, so its new
+        // units must also be added to memory.
         let period_file = self
             .files_by_period_start_ms
             .entry(period_start)
@@ -445,6 +458,9 @@ impl TimerIndex {
         period_start: i64,
         units: &mut Vec<&TimerIndexEntry>,
     ) -> io::Result<()> {
+        // Find the range of log positions that the new units cover. A unit of the kind `Replaced`
+        // has the position of an older record, and is left out. Without a range or a file, there is
+        // nothing to do.
         let is_record = |unit: &TimerIndexEntry| unit.kind != TimerRecordKind::Replaced;
         let positions = || units.iter().filter(|u| is_record(u)).map(|u| u.phy_offset);
         let (Some(first_position), Some(last_position), Some(period_file)) = (
@@ -465,6 +481,8 @@ impl TimerIndex {
             return Ok(());
         };
 
+        // Collect the stored units that the new ones could repeat: from the previous call's cache
+        // if it begins early enough, and otherwise from the file.
         let mut stored_units = HashSet::new();
         match cache {
             Some((cached_from, cached_units)) if cached_from <= first_position => {
@@ -478,7 +496,8 @@ impl TimerIndex {
         }
         units.retain(|unit| !stored_units.remove(*unit));
 
-        // If more duplicates can follow, keep the remaining units for the next call.
+        // If the file has units past the new ones, the next call can bring more duplicates. Cache
+        // the remaining stored units for it, so that it need not read the file again.
         if let Some(period_file) = self.files_by_period_start_ms.get_mut(&period_start) {
             period_file.unrepeated_entries =
                 (last_position < newest.phy_offset).then_some((last_position + 1, stored_units));
@@ -531,8 +550,9 @@ impl TimerIndex {
             .min()
     }
 
-    /// Removes the units with the earliest due time, unless that time is after `until`. Returns the
-    /// time, and the units in the order of the log without duplicates.
+    /// Removes the units with the earliest due time, unless that time is after `until`. Returns
+    /// that time and its units, in the order of the log and without duplicates or replaced units.
+    /// Returns `None` if nothing is due by `until`.
     ///
     /// # Errors
     ///
@@ -545,7 +565,11 @@ impl TimerIndex {
                 }
 
                 let (due, entries) = slot.remove_entry();
-                if let Some(period_file) = self.files_by_period_start_ms.get_mut(&bucket_of(due)) {
+
+                // These units no longer count as waiting.
+                if let Some(period_file) =
+                    self.files_by_period_start_ms.get_mut(&period_start_of(due))
+                {
                     for entry in &entries {
                         let delta = entry.unit(due).kind.pending_delta();
                         period_file.count(entry.topic_hash, -delta);
@@ -555,14 +579,15 @@ impl TimerIndex {
                 return Ok(Some((due, sort_and_dedup(units))));
             }
 
+            // No units are left in memory, so continue with the next period's file.
             if !self.load_next(until)? {
                 return Ok(None);
             }
         }
     }
 
-    /// Loads the next file into memory, unless its period begins after `until`. Returns whether it
-    /// loaded one.
+    /// Loads the undelivered units of the next file into memory, unless its period begins after
+    /// `until`. Returns whether it loaded a file.
     fn load_next(&mut self, until: i64) -> io::Result<bool> {
         let Some((&period_start, period_file)) = self
             .files_by_period_start_ms
@@ -575,6 +600,7 @@ impl TimerIndex {
             return Ok(false);
         }
 
+        // Collect the units separately, so that a failed read leaves the index unchanged.
         let mut entries_by_due: BTreeMap<i64, Vec<CompactTimerIndexEntry>> = BTreeMap::new();
         self.read(period_start, period_file.entry_count, |unit| {
             if unit.due_ms >= self.delivered_until_ms {
@@ -591,7 +617,7 @@ impl TimerIndex {
                 .or_default()
                 .extend(units);
         }
-        self.loaded_until_ms = period_start.saturating_add(BUCKET_MS);
+        self.loaded_until_ms = period_start.saturating_add(PERIOD_MS);
         Ok(true)
     }
 
@@ -613,7 +639,7 @@ impl TimerIndex {
     /// If a file cannot be deleted.
     pub fn delete_files_before(&mut self, until: i64) -> io::Result<()> {
         while let Some((&period_start, _)) = self.files_by_period_start_ms.first_key_value() {
-            if period_start > until.saturating_sub(BUCKET_MS) {
+            if period_start > until.saturating_sub(PERIOD_MS) {
                 break;
             }
             match fs::remove_file(self.path(period_start)) {
@@ -637,7 +663,7 @@ impl TimerIndex {
         counts
     }
 
-    /// Calls `visit` with the units that are not due before `from_ms`, without duplicates.
+    /// Calls `visit` with the units that are due at or after `from_ms`, without duplicates.
     ///
     /// # Errors
     ///
@@ -647,7 +673,9 @@ impl TimerIndex {
         from_ms: i64,
         mut visit: impl FnMut(TimerIndexEntry) -> io::Result<()>,
     ) -> io::Result<()> {
-        for (period_start, period_file) in self.files_by_period_start_ms.range(bucket_of(from_ms)..)
+        for (period_start, period_file) in self
+            .files_by_period_start_ms
+            .range(period_start_of(from_ms)..)
         {
             let mut units = Vec::new();
             self.read(*period_start, period_file.entry_count, |unit| {
@@ -660,15 +688,17 @@ impl TimerIndex {
         Ok(())
     }
 
-    /// The units that are not due before `from_ms`, whose records are in this part of the log and
-    /// were not copied elsewhere.
+    /// The units that are due at or after `from_ms` and whose records exist only in `log_range`,
+    /// that is, were not copied to a later part of the log.
     ///
     /// # Errors
     ///
     /// If an index file cannot be read.
     pub fn only_in(&self, from_ms: i64, log_range: Range<u64>) -> io::Result<Vec<TimerIndexEntry>> {
         let mut units = Vec::new();
-        for (period_start, period_file) in self.files_by_period_start_ms.range(bucket_of(from_ms)..)
+        for (period_start, period_file) in self
+            .files_by_period_start_ms
+            .range(period_start_of(from_ms)..)
         {
             self.read(*period_start, period_file.entry_count, |unit| {
                 if unit.due_ms >= from_ms && log_range.contains(&unit.phy_offset) {
@@ -685,7 +715,8 @@ fn sort_and_dedup(mut units: Vec<TimerIndexEntry>) -> Vec<TimerIndexEntry> {
     // A unit of the kind `Replaced` is sorted directly after the unit that it replaces.
     units.sort_unstable_by_key(|u| (u.due_ms, u.phy_offset, u.kind.number()));
 
-    // Keep the last unit of each record. The units of one record need not be equal, because
+    // Keep only the last unit of each record, and drop it if it marks the record as replaced. A
+    // plain `dedup` would not do: the units of one record can differ in their kind, because
     // Apache's timer log has no kind `Rolled`.
     let record_key = |unit: &TimerIndexEntry| (unit.due_ms, unit.phy_offset);
     units

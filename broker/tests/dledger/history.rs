@@ -1,10 +1,10 @@
 //! Records what senders and readers observed, with times, and checks that one log can explain all
 //! of it.
 //!
-//! The guarantees (docs/dledger.md): each attempt to send is in the log at most once, and not at all
-//! if it was refused. The order of messages fits the times of the sends. A member that acknowledged
-//! a message shows it from then on, until it restarts. Every message that was shown is committed
-//! and keeps its offset.
+//! The guarantees (docs/dledger.md): each attempt to send is in the log at most once, and not at
+//! all if it was refused. The order of messages fits the times of the sends. A member that
+//! acknowledged a message shows it from then on, until it restarts. Every message that was shown is
+//! committed and keeps its offset.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};

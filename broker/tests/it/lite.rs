@@ -174,7 +174,7 @@ impl LiteClient {
     ) -> Vec<LiteMessage> {
         let held = &rig.broker.state.suspended_polls;
         let own = format!("chat${}", self.id);
-        let waiting = |name: &str| held.waiting_pops(self.group, name, -1);
+        let waiting = |name: &str| held.waiting_pop_count(self.group, name, -1);
         let later = async {
             eventually("the pop waits", async || {
                 waiting(&own) + waiting("chat$") > 0

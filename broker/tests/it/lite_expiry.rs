@@ -191,7 +191,7 @@ async fn many_offsets_are_only_in_the_log_until_they_are_exported() {
     let config = directory.path().join("store/config");
     let file = || {
         let clock = Arc::new(store::SystemClock);
-        ConsumerOffsetManager::load_of_two(&config, false, clock).unwrap()
+        ConsumerOffsetManager::load_newer_file(&config, false, clock).unwrap()
     };
     assert_eq!(file().light_offset_count(), 0);
 

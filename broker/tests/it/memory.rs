@@ -296,7 +296,7 @@ async fn the_filter_of_waiting_polls_is_charged_once_and_must_fit_the_budget() {
         }
         drop(others);
 
-        let pops = |group| held.waiting_pops(group, "T", 0);
+        let pops = |group| held.waiting_pop_count(group, "T", 0);
         let mut counted = Vec::new();
         for poll in polls(kind, &expression) {
             peer.write_all(&poll.to_frame()).await.unwrap();
@@ -334,7 +334,7 @@ async fn a_waiting_request_is_charged_for_its_decoded_fields() {
     peer.write_all(&notification.to_frame()).await.unwrap();
     let state = &rig.broker.state;
     eventually("it waits", async || {
-        state.suspended_polls.waiting_pops("N", "T", 0) == 1
+        state.suspended_polls.waiting_pop_count("N", "T", 0) == 1
     })
     .await;
     assert!(state.node.memory.requests.used() > FIELDS * size_of::<(String, String)>());

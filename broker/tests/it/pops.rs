@@ -197,7 +197,7 @@ async fn a_popped_message_is_redelivered_only_if_it_is_not_acknowledged() {
     let later = async {
         let held = &rig.broker.state.suspended_polls;
         eventually("the poll waits", async || {
-            held.waiting_pops("G", "T", -1) == 1
+            held.waiting_pop_count("G", "T", -1) == 1
         })
         .await;
         clock.set_forward(MINUTE);
@@ -702,7 +702,7 @@ async fn notifications_tell_consumers_whether_there_are_messages_to_pop() {
     let later = async {
         let held = &rig.broker.state.suspended_polls;
         eventually("the request waits", async || {
-            held.waiting_pops("G", "T", 0) == 1
+            held.waiting_pop_count("G", "T", 0) == 1
         })
         .await;
         let response = rig.admin.send(asked(code::POLLING_INFO, &[])).await;
@@ -842,7 +842,7 @@ async fn a_light_queue_is_popped_with_leases_retries_and_dead_letters_across_res
         let (mut first, ()) = tokio::join!(pop(&waiting, LONG), async {
             let held = &rig.broker.state.suspended_polls;
             eventually("the pop waits", async || {
-                held.waiting_pops("G", queue, -1) == 1
+                held.waiting_pop_count("G", queue, -1) == 1
             })
             .await;
             rig.admin.produce("T", 1, "a", &both).await;
@@ -1116,7 +1116,7 @@ async fn a_waiting_pop_reads_the_topic_that_was_created_again() {
     let (new, ()) = tokio::join!(pop(&consumer, "G", "32", LONG), async {
         let held = &rig.broker.state.suspended_polls;
         eventually("the poll waits", async || {
-            held.waiting_pops("G", "T", -1) == 1
+            held.waiting_pop_count("G", "T", -1) == 1
         })
         .await;
         create_again(&rig).await;
@@ -1184,9 +1184,15 @@ async fn an_acknowledgement_wakes_the_ordered_pop_that_waits_for_its_queue() {
     let held = &rig.broker.state.suspended_polls;
     let first = ordered("0").await.unwrap();
     let other_queue = ordered("1");
-    eventually("one poll", async || held.waiting_pops("G", "T", 1) == 1).await;
+    eventually("one poll", async || {
+        held.waiting_pop_count("G", "T", 1) == 1
+    })
+    .await;
     let same_queue = ordered("0");
-    eventually("two polls", async || held.waiting_pops("G", "T", 0) == 1).await;
+    eventually("two polls", async || {
+        held.waiting_pop_count("G", "T", 0) == 1
+    })
+    .await;
     acknowledge(&rig.admin, "G", &first[0]).await;
     assert_eq!(bodies(&same_queue.await.unwrap()), ["b"]);
 

@@ -342,7 +342,7 @@ impl TenantBroker {
                 .filter(|(_, queue)| !queue.is_idle());
             Some(
                 queues
-                    .map(|(id, queue)| (*id, Vec::from_iter(queue.summary())))
+                    .map(|(id, queue)| (*id, Vec::from_iter(queue.snapshot_changes())))
                     .collect::<BTreeMap<_, _>>(),
             )
         });

@@ -147,7 +147,8 @@ impl EpisodeGenerator<'_> {
         faults
     }
 
-    /// The slaves rejoin the in-sync set over slow links, and all members are killed just after that.
+    /// The slaves rejoin the in-sync set over slow links, and all members are killed just after
+    /// that.
     pub(crate) fn interrupted_join(&mut self) -> Vec<Fault> {
         let slaves = self.slaves();
         let latency_ms = self.rng.u64(100..240);

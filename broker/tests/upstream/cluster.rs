@@ -35,7 +35,8 @@ const JVM: &[&str] = &[
     "-Xmx384m",
 ];
 /// Each flush of the timer wheel of 5.x compares 37 MiB byte by byte, which takes a third of a core
-/// at the default interval. So Apache's broker stops with a stale wheel, as it may on a busy machine.
+/// at the default interval. So Apache's broker stops with a stale wheel, as it may on a busy
+/// machine.
 pub(crate) const RARE_TIMER_FLUSH: &str = "timerFlushIntervalMs=600000";
 
 pub(crate) struct MixedCluster {

@@ -2,9 +2,9 @@
 //! is migrated with the commands of `docs/migration.md`, and Apache's decisions about users and
 //! permissions are recorded.
 //!
-//! `cargo test --workspace --test clients replication` runs these tests, and downloads the jars of Apache's
-//! servers. `UPSTREAM_SERVERS` is a directory with `servers-4.9.7/lib` and `servers-5.3.3/lib`, and
-//! with `java-4.9.8/lib` for mqadmin.
+//! `cargo test --workspace --test clients replication` runs these tests, and downloads the jars of
+//! Apache's servers. `UPSTREAM_SERVERS` is a directory with `servers-4.9.7/lib` and
+//! `servers-5.3.3/lib`, and with `java-4.9.8/lib` for mqadmin.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)] // a panic is how a scenario fails; its lines are read by a script
 

@@ -1,4 +1,5 @@
-//! One of our brokers and one of Apache's, as master and slave. At the end the slave becomes master.
+//! One of our brokers and one of Apache's, as master and slave. At the end the slave becomes
+//! master.
 
 use std::collections::BTreeMap;
 use std::path::Path;

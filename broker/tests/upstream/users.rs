@@ -15,7 +15,8 @@ use remoting::Credentials;
 use crate::cluster::*;
 use crate::requests::{self, ADMINISTRATOR, PASSWORD, UserRequest};
 
-/// The decisions of Apache's broker. `RECORD=1 cargo test --workspace --test clients replication` writes them.
+/// The decisions of Apache's broker. `RECORD=1 cargo test --workspace --test clients replication`
+/// writes them.
 const RECORDED: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/tests/upstream/decisions-5.3.3.txt"

@@ -22,7 +22,7 @@ spec:
       jsonPath: .status.conditions[?(@.type=="Available")].status
       name: Available
       type: string
-    - description: the cluster is as its spec says
+    - description: the cluster matches its spec
       jsonPath: .status.conditions[?(@.type=="Ready")].status
       name: Ready
       type: string
@@ -42,7 +42,7 @@ spec:
       name: Up-to-date
       priority: 1
       type: integer
-    - description: brokers that have everything their master has
+    - description: brokers that have caught up with their master
       jsonPath: .status.inSyncBrokers
       name: In-sync
       priority: 1
@@ -63,32 +63,35 @@ spec:
     name: v1beta1
     schema:
       openAPIV3Schema:
-        description: "A RocketMQ-compatible cluster: name servers and groups of brokers."
+        description: A RocketMQ-compatible cluster, which consists of name servers and broker groups.
         properties:
           spec:
             description: "A RocketMQ-compatible cluster: name servers and groups of brokers."
             properties:
               bootstrap:
-                description: "The data with which a new cluster begins. It cannot be added later. Default: none."
+                description: |-
+                  The source of a new cluster's initial data: a backup or a running Apache RocketMQ cluster.
+                  You cannot add this field to an existing cluster. Default: none.
                 properties:
                   migration:
                     description: |-
-                      A running cluster of Apache RocketMQ from which the cluster copies everything, and takes
-                      over. Remove it when all clients use the new name servers; that restarts the brokers one by
-                      one.
+                      Migrates from a running Apache RocketMQ cluster. The new cluster copies all data from the
+                      old cluster and then takes over from it. Remove this field once all clients use the new name
+                      servers. Removing it causes a rolling restart of the brokers.
                     properties:
                       drainPeriod:
                         description: |-
-                          Time between taking an old master out of the routes and its first refused message, so that
-                          producers move to other groups; at most 240s. Default: 35s, because clients ask for routes
-                          every 30 s; 0s if there is only one group.
+                          How long an old master still accepts messages after it was removed from the routes, so that
+                          producers can switch to other groups. The maximum is 240s. Default: 35s, because clients
+                          refresh their routes every 30 seconds; 0s if there is only one group.
                         maxLength: 8
                         pattern: ^(0|[1-9][0-9]*)[smhd]$
                         type: string
                       nameServers:
                         description: |-
-                          All name servers of the old cluster, each as host:port. The brokers register with them, too.
-                          The operator must be able to resolve the names from its own namespace.
+                          The addresses of all name servers of the old cluster, each as host:port. The new brokers
+                          also register with these name servers. The operator must be able to resolve the host names
+                          from its own namespace.
                         items:
                           maxLength: 260
                           pattern: ^[a-zA-Z0-9][a-zA-Z0-9._-]*:[0-9]{1,5}$
@@ -98,10 +101,11 @@ spec:
                         type: array
                       takeOver:
                         description: |-
-                          Names of the broker groups that take over from their old masters, one after the other. The
-                          operator makes the old master refuse messages, and promotes the new one when it has all of
-                          them. Until then, removing a name opens the old master again. A name counts only if it
-                          is added after its group was created.
+                          The names of the broker groups that should take over from their old masters. The groups take
+                          over one at a time: the operator makes the old master reject new messages, and promotes the
+                          new master once it has copied all messages. If you remove a name before the promotion, the
+                          old master accepts messages again. Add a name only after its group has been created in this
+                          cluster; a name that is listed earlier has no effect.
                         items:
                           maxLength: 127
                           minLength: 1
@@ -116,44 +120,50 @@ spec:
                       message: must be from 0s to 240s
                       rule: "!has(self.drainPeriod) || [int(self.drainPeriod.substring(0, size(self.drainPeriod) - 1)) * {'s': 1, 'm': 60, 'h': 3600, 'd': 86400}[self.drainPeriod.substring(size(self.drainPeriod) - 1)]].all(s, s >= 0 && s <= 240)"
                   restore:
-                    description: The backup with which the cluster begins. Existing data is never replaced.
+                    description: Restores the new cluster from a backup. Existing data is never overwritten.
                     properties:
                       at:
                         description: |-
-                          Restore the state of this time, for example 2026-01-31T12:00:00Z. Default: the newest
-                          backup.
+                          The point in time to restore, for example 2026-01-31T12:00:00Z. Default: the newest backup
+                          is restored.
                         maxLength: 35
                         pattern: >-
                           ^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}(\.[0-9]{1,9})?(Z|[+-][0-9]{2}:[0-9]{2})$
                         type: string
                       backup:
-                        description: Restore the backup that was made for the RocketBackup with this name.
+                        description: The name of the RocketBackup whose data is restored.
                         maxLength: 253
                         minLength: 1
                         pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
                         type: string
                       cluster:
-                        description: "The name of the old cluster. Default: the name of this one."
+                        description: "The name of the cluster that was backed up. Default: the name of this RocketCluster."
                         maxLength: 41
                         minLength: 1
                         pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
                         type: string
                       from:
-                        description: "Where the backups are: `broker.backup.to` of the old cluster."
+                        description: |-
+                          The location of the backups. Use the value of `broker.backup.to` of the cluster that was
+                          backed up.
                         maxLength: 512
                         pattern: ^s3://[a-zA-Z0-9._-]+(/[a-zA-Z0-9._-]+)*$
                         type: string
                       namespace:
-                        description: "The namespace of the old cluster. Default: the namespace of this one."
+                        description: |-
+                          The namespace of the cluster that was backed up. Default: the namespace of this
+                          RocketCluster.
                         maxLength: 63
                         minLength: 1
                         pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
                         type: string
                       secretRef:
-                        description: "A Secret as in `broker.backup.secretRef`. Default: the role of the pods' service account."
+                        description: |-
+                          A Secret with the settings for the object store. It has the same keys as the Secret in
+                          `broker.backup.secretRef`. Default: the role of the pods' service account is used.
                         properties:
                           name:
-                            description: The name of a Secret in the namespace of this object.
+                            description: The name of a Secret in the same namespace as this resource.
                             maxLength: 253
                             minLength: 1
                             pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
@@ -183,32 +193,33 @@ spec:
                     size: 20Gi
                     whenDeleted: Retain
                     whenScaled: Retain
-                description: The brokers.
+                description: Settings for the brokers.
                 properties:
                   backup:
-                    description: Continuous backups to S3, by a sidecar of each broker.
+                    description: Enables continuous backups to S3. A sidecar in each broker pod creates them.
                     properties:
                       drill:
                         description: |-
-                          Restore drills: each sidecar restores its newest backup, starts a broker with it, and reads
-                          from all queues; `drill: {}` is enough. Default: none.
+                          Enables restore drills, which test the backups. In a drill, each sidecar restores its newest
+                          backup, starts a temporary broker on it, and reads from all queues. Set `drill: {}` to use
+                          the default settings. Default: no drills.
                         properties:
                           every:
                             default: 1d
-                            description: >-
-                              Time between two drills. One that has failed is repeated after an hour at the
-                              latest.
+                            description: The interval between drills. A failed drill is retried within an hour.
                             maxLength: 8
                             pattern: ^(0|[1-9][0-9]*)[smhd]$
                             type: string
                           storageClassName:
-                            description: "Storage class of this volume. Default: the cluster's default class."
+                            description: |-
+                              The storage class of the drill's ephemeral volume. Default: the default storage class of the
+                              Kubernetes cluster.
                             maxLength: 253
                             type: string
                           volumeSize:
                             description: |-
-                              Size of an ephemeral volume of each broker's pod for the restored store. Default: the disk
-                              of the node, of which a drill leaves 15 % free.
+                              If set, each broker pod gets an ephemeral volume of this size, into which drills restore the
+                              backup. Default: drills use the node's disk, and leave 15% of it free.
                             maxLength: 24
                             minLength: 1
                             pattern: ^[1-9][0-9]{0,14}(Ki|Mi|Gi|Ti|k|M|G|T)$
@@ -216,7 +227,7 @@ spec:
                         type: object
                         x-kubernetes-map-type: atomic
                         x-kubernetes-validations:
-                        - message: storageClassName needs volumeSize
+                        - message: storageClassName requires volumeSize
                           rule: has(self.volumeSize) || !has(self.storageClassName)
                         - fieldPath: .every
                           message: must be at least 1s
@@ -224,21 +235,21 @@ spec:
                       every:
                         default: 30s
                         description: |-
-                          Time between two backups, for example 30s or 5m. The newest messages are not saved for about
-                          this long.
+                          The interval between backups, for example 30s or 5m. A new message can remain without a
+                          backup for about this long.
                         maxLength: 8
                         pattern: ^(0|[1-9][0-9]*)[smhd]$
                         type: string
                       keep:
-                        description: "How long old backups are kept, for example 7d. Default: for ever."
+                        description: "How long old backups are kept, for example 7d. Default: forever."
                         maxLength: 8
                         pattern: ^(0|[1-9][0-9]*)[smhd]$
                         type: string
                       resources:
                         description: |-
-                          Resource requests and limits of the sidecar. It needs up to 256 MiB of memory while it saves
-                          large logs. Default: requests of 20m and 64Mi, and a memory limit of 512Mi, or 1Gi with
-                          drills.
+                          Resource requests and limits of the backup sidecar. The sidecar needs up to 256 MiB of
+                          memory while it uploads large logs. Default: requests of 20m CPU and 64Mi memory, and a
+                          memory limit of 512Mi (1Gi with drills).
                         properties:
                           claims:
                             items:
@@ -256,18 +267,20 @@ spec:
                         type: object
                       restoreWhenEmpty:
                         description: |-
-                          A broker group in which no member has data is restored from its newest backup. It begins
-                          empty only if the object store answers that there is none. So the same file serves on the
-                          first day and after a disaster.
+                          If true, a broker group whose brokers are all empty is restored from the group's newest
+                          backup. The group starts without data only if the object store confirms that there is no
+                          backup. This lets you use the same manifest for the first installation and for disaster
+                          recovery.
                         type: boolean
                       secretRef:
                         description: |-
-                          A Secret whose keys are environment variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
-                          AWS_REGION, AWS_ENDPOINT_URL; and ca.crt for a server with a private CA. Changes need no
-                          restart. Default: the role of the pods' service account.
+                          A Secret with the settings for the object store. It can have the keys AWS_ACCESS_KEY_ID,
+                          AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL, which work like the environment
+                          variables. If the object store uses a private CA, add the key ca.crt. Changes to the Secret
+                          take effect without a restart. Default: the role of the pods' service account is used.
                         properties:
                           name:
-                            description: The name of a Secret in the namespace of this object.
+                            description: The name of a Secret in the same namespace as this resource.
                             maxLength: 253
                             minLength: 1
                             pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
@@ -276,7 +289,9 @@ spec:
                         - name
                         type: object
                       to:
-                        description: "Where to save: s3://bucket/directory. Each broker uses the directory NAMESPACE/POD below it."
+                        description: |-
+                          The location of the backups, in the form `s3://bucket/directory`. Each broker writes to the
+                          subdirectory NAMESPACE/POD.
                         maxLength: 512
                         pattern: ^s3://[a-zA-Z0-9._-]+(/[a-zA-Z0-9._-]+)*$
                         type: string
@@ -294,24 +309,27 @@ spec:
                     additionalProperties:
                       x-kubernetes-preserve-unknown-fields: true
                     default: {}
-                    description: Keys of broker.conf, with upstream's names.
+                    description: Settings for broker.conf. The keys have the same names as in Apache RocketMQ.
                     maxProperties: 256
                     type: object
                   disruptionBudget:
                     description: |-
-                      The PodDisruptionBudgets of the brokers. A group that takes sends without any one of its
-                      brokers has its own; other groups share one in twos or threes.
+                      The PodDisruptionBudgets of the brokers. If every broker group can keep accepting messages
+                      while any one of its brokers is down, each group has its own budget. Otherwise, two or three
+                      groups share each budget.
                     properties:
                       maxUnavailable:
-                        description: "Pods of one budget that may be missing. With more, a drain can stop all sends. Default: 1."
+                        description: |-
+                          The maximum number of pods in one budget that may be unavailable. With a value above 1, a
+                          node drain can block all producers. Default: 1.
                         format: int32
                         maximum: 27.0
                         minimum: 1.0
                         type: integer
                       policy:
                         description: |-
-                          Managed (the default): the operator makes the budgets. Unmanaged: it makes none, for example
-                          because you have your own.
+                          Whether the operator manages the PodDisruptionBudgets. With Managed (the default), the
+                          operator creates them. With Unmanaged, it creates none, so that you can provide your own.
                         enum:
                         - Managed
                         - Unmanaged
@@ -320,15 +338,17 @@ spec:
                     type: object
                   failover:
                     description: |-
-                      In 2m-2s-async and 2m-2s-sync: the name servers promote a slave when its master is lost;
-                      `failover: {}` is enough. It needs 3 or 5 name servers. Adding or removing it stops one
-                      group after the other for a moment. Default: the first broker of a group is always master.
+                      Enables automatic failover in the modes 2m-2s-async and 2m-2s-sync: when a master fails, the
+                      name servers promote one of its slaves. Set `failover: {}` to use the default settings.
+                      Failover requires 3 or 5 name servers. Enabling or disabling it briefly interrupts the
+                      broker groups, one at a time. Default: the first broker of each group is always the master.
                     properties:
                       dataDurability:
                         description: |-
-                          In 2m-2s-sync: what a master does while no slave is in sync. With Required (the default) it
-                          refuses sends, so a group of two takes none until its second broker is back. With Preferred
-                          it acknowledges them with one copy. A change needs no restart.
+                          What a master does in mode 2m-2s-sync while none of its slaves is in sync. With Required
+                          (the default), the master rejects messages, so a group of two brokers accepts no messages
+                          until its second broker is back. With Preferred, the master acknowledges messages that only
+                          it has stored. A change takes effect without a restart.
                         enum:
                         - Required
                         - Preferred
@@ -338,8 +358,8 @@ spec:
                     x-kubernetes-map-type: atomic
                   fenced:
                     description: |-
-                      Pods of brokers that take no new messages, for example because of a bad disk. Consumers
-                      still read from them.
+                      The names of broker pods that should not accept new messages, for example because of a
+                      failing disk. Consumers can still read from these brokers.
                     items:
                       maxLength: 63
                       minLength: 1
@@ -348,9 +368,10 @@ spec:
                     type: array
                   groups:
                     description: |-
-                      Number of broker groups (broker names). Default: 1 in single-master; otherwise the groups
-                      that exist, and at least 1 in dledger and 2 in the other modes. An autoscaler needs a number
-                      here. With pools, it is the number of groups of the one pool that has none of its own.
+                      The number of broker groups (broker names). You must set this field to use an autoscaler. If
+                      you define pools, this number applies only to the one pool that omits its own `groups`
+                      field. Default: 1 in mode single-master; otherwise the number of existing groups, but at
+                      least 1 in mode dledger and at least 2 in the other modes.
                     format: int32
                     maximum: 999.0
                     minimum: 1.0
@@ -358,16 +379,17 @@ spec:
                   namePrefix:
                     default: broker
                     description: |-
-                      Prefix of the broker names: the brokers of group N are named `<namePrefix>-N`. Cannot be
-                      changed.
+                      The prefix of the broker names. The brokers of group N are named `<namePrefix>-N`. The
+                      prefix cannot be changed.
                     maxLength: 100
                     minLength: 1
                     pattern: ^[%|a-zA-Z0-9_-]+$
                     type: string
                   names:
                     description: |-
-                      Names of the broker groups 0, 1 and so on instead of `<namePrefix>-N`, for example those of a cluster
-                      that moves in. Cannot be changed.
+                      Explicit broker names for the groups 0, 1 and so on, which are used instead of
+                      `<namePrefix>-N`. For example, you can keep the names of a cluster from which you migrate.
+                      The list cannot be changed.
                     items:
                       maxLength: 127
                       minLength: 1
@@ -379,10 +401,12 @@ spec:
                     default:
                       antiAffinity: Preferred
                       zoneSpread: Preferred
-                    description: Settings of the pods.
+                    description: Settings for the broker pods.
                     properties:
                       affinity:
-                        description: Replaces the default affinity, which antiAffinity describes.
+                        description: >-
+                          The affinity of the pods. It replaces the rules that the operator derives from
+                          antiAffinity.
                         properties:
                           nodeAffinity:
                             type: object
@@ -397,23 +421,24 @@ spec:
                       annotations:
                         additionalProperties:
                           type: string
-                        description: Additional annotations.
+                        description: Additional annotations for the pods.
                         maxProperties: 64
                         type: object
                       antiAffinity:
                         default: Preferred
                         description: |-
-                          Whether the pods of one broker group, of the name servers or of the console may share a
-                          node. Preferred (the default): only if there are not enough nodes. Required: never; a pod
-                          without a node of its own waits. A change restarts the pods one by one.
+                          Whether the brokers of one group, the name servers, or the console pods may share a node.
+                          With Preferred (the default), they share a node only if there are not enough nodes. With
+                          Required, they never share a node, and a pod stays pending until it can have its own node. A
+                          change causes a rolling restart.
                         enum:
                         - Preferred
                         - Required
                         type: string
                       env:
                         description: |-
-                          Additional environment variables. In name servers and brokers, POD_NAME, NAMESRV_ADDR and
-                          names that begin with ROCKETMQ_ belong to the operator.
+                          Additional environment variables. For name servers and brokers, the operator reserves
+                          POD_NAME, NAMESRV_ADDR and all names that begin with `ROCKETMQ_`.
                         items:
                           properties:
                             name:
@@ -429,7 +454,7 @@ spec:
                         maxItems: 64
                         type: array
                       imagePullSecrets:
-                        description: Secrets for private registries.
+                        description: The Secrets for pulling images from private registries.
                         items:
                           properties:
                             name:
@@ -535,28 +560,31 @@ spec:
                         additionalProperties:
                           type: string
                         description: |-
-                          Additional labels. Those under rocketcluster.io/, and name, instance, component and
-                          managed-by under app.kubernetes.io/, belong to the operator.
+                          Additional labels for the pods. The operator reserves all labels with the prefix
+                          `rocketcluster.io/`, and the `app.kubernetes.io/` labels `name`, `instance`, `component` and
+                          `managed-by`.
                         maxProperties: 64
                         type: object
                       nodeSelector:
                         additionalProperties:
                           type: string
-                        description: Labels that the nodes must have.
+                        description: The labels that a node must have to run the pods.
                         maxProperties: 64
                         type: object
                       priorityClassName:
-                        description: Priority class.
+                        description: The name of the pods' PriorityClass.
                         maxLength: 253
                         type: string
                       serviceAccountName:
-                        description: "A service account of yours. Default: the operator creates one without any permissions."
+                        description: |-
+                          The name of an existing service account for the pods. Default: the operator creates a
+                          service account without any permissions.
                         maxLength: 253
                         type: string
                       sidecars:
                         description: |-
-                          Additional containers of the pods, for example for logs or a service mesh. They can mount
-                          the additional volumes and, by the name data, the volume with the store.
+                          Additional containers in the pods, for example for log shipping or a service mesh. They can
+                          mount the volumes listed in `volumes`, and the server's data volume under the name `data`.
                         items:
                           properties:
                             args:
@@ -646,7 +674,7 @@ spec:
                         maxItems: 8
                         type: array
                       tolerations:
-                        description: Tolerations for taints of the nodes.
+                        description: The pods' tolerations for node taints.
                         items:
                           properties:
                             effect:
@@ -664,7 +692,9 @@ spec:
                         maxItems: 64
                         type: array
                       topologySpreadConstraints:
-                        description: Replaces the default constraint, which zoneSpread describes.
+                        description: |-
+                          The topology spread constraints of the pods. They replace the constraint that the operator
+                          derives from zoneSpread.
                         items:
                           properties:
                             labelSelector:
@@ -697,24 +727,25 @@ spec:
                         type: array
                       userId:
                         description: |-
-                          User and group of the processes, and group of the volume. Default: 10001, unless the
-                          operator was installed with another one, or with none, as OpenShift wants it.
+                          The ID that the processes use as both user ID and group ID. The volume also belongs to this
+                          group. Default: the ID that was chosen when the operator was installed, which is normally
+                          10001 and is left unset for OpenShift.
                         format: int64
                         minimum: 1.0
                         type: integer
                       volumeMounts:
-                        description: Where the additional volumes are mounted.
+                        description: Where the additional volumes are mounted in the main container.
                         items:
                           description: Where an additional volume is mounted.
                           properties:
                             mountPath:
-                              description: Path in the container.
+                              description: The path in the container at which the volume is mounted.
                               maxLength: 1024
                               minLength: 1
                               pattern: ^/
                               type: string
                             name:
-                              description: Name of the volume.
+                              description: The name of the volume to mount.
                               maxLength: 63
                               minLength: 1
                               type: string
@@ -723,7 +754,7 @@ spec:
                               description: Whether the volume is mounted read-only.
                               type: boolean
                             subPath:
-                              description: Path within the volume.
+                              description: A path within the volume to mount instead of the volume's root.
                               maxLength: 1024
                               type: string
                           required:
@@ -737,15 +768,12 @@ spec:
                         maxItems: 16
                         type: array
                       volumes:
-                        description: Additional volumes.
+                        description: Additional volumes for the pods.
                         items:
                           description: An additional volume with exactly one source.
                           properties:
                             configMap:
-                              description: |-
-                                Adapts a ConfigMap into a volume.
-                                
-                                The contents of the target ConfigMap's Data field will be presented in a volume as files using the keys in the Data field as the file names, unless the items element is populated with specific mappings of keys to paths. ConfigMap volumes support ownership management and SELinux relabeling.
+                              description: A ConfigMap as the source of the volume.
                               properties:
                                 defaultMode:
                                   format: int32
@@ -763,9 +791,7 @@ spec:
                               - name
                               type: object
                             csi:
-                              description: >-
-                                Represents a source location of a volume to mount, managed by an external CSI
-                                driver
+                              description: An ephemeral volume that a CSI driver provides.
                               properties:
                                 driver:
                                   type: string
@@ -784,9 +810,7 @@ spec:
                               - driver
                               type: object
                             emptyDir:
-                              description: >-
-                                Represents an empty directory for a pod. Empty directory volumes support
-                                ownership management and SELinux relabeling.
+                              description: An empty temporary directory as the source of the volume.
                               properties:
                                 medium:
                                   type: string
@@ -794,16 +818,12 @@ spec:
                                   x-kubernetes-preserve-unknown-fields: true
                               type: object
                             name:
-                              description: Name, as used in volumeMounts.
+                              description: The name of the volume, by which volumeMounts refers to it.
                               maxLength: 63
                               minLength: 1
                               type: string
                             persistentVolumeClaim:
-                              description: >-
-                                PersistentVolumeClaimVolumeSource references the user's PVC in the same
-                                namespace. This volume finds the bound PV and mounts that volume for the pod. A
-                                PersistentVolumeClaimVolumeSource is, essentially, a wrapper around another type of
-                                volume that is owned by someone else (the system).
+                              description: An existing PersistentVolumeClaim as the source of the volume.
                               properties:
                                 claimName:
                                   type: string
@@ -813,7 +833,7 @@ spec:
                               - claimName
                               type: object
                             projected:
-                              description: Represents a projected volume source
+                              description: A projected volume, which combines several sources in one directory.
                               properties:
                                 defaultMode:
                                   format: int32
@@ -825,10 +845,7 @@ spec:
                                   type: array
                               type: object
                             secret:
-                              description: |-
-                                Adapts a Secret into a volume.
-                                
-                                The contents of the target Secret's Data field will be presented in a volume as files using the keys in the Data field as the file names. Secret volumes support ownership management and SELinux relabeling.
+                              description: A Secret as the source of the volume.
                               properties:
                                 defaultMode:
                                   format: int32
@@ -847,7 +864,7 @@ spec:
                           - name
                           type: object
                           x-kubernetes-validations:
-                          - message: "a volume has exactly one source: configMap, secret, emptyDir, persistentVolumeClaim, projected or csi"
+                          - message: "a volume must have exactly one source: configMap, secret, emptyDir, persistentVolumeClaim, projected or csi"
                             rule: "[has(self.configMap), has(self.secret), has(self.emptyDir), has(self.persistentVolumeClaim), has(self.projected), has(self.csi)].filter(x, x).size() == 1"
                           - fieldPath: .name
                             message: the volume names data and config belong to the operator
@@ -857,9 +874,10 @@ spec:
                       zoneSpread:
                         default: Preferred
                         description: |-
-                          How the pods of one broker group, of the name servers or of the console are spread over
-                          zones. Preferred (the default): as far as nodes have room. Required: evenly, and over at
-                          least two; a pod without such a place waits. A change restarts the pods one by one.
+                          How the brokers of one group, the name servers, or the console pods are spread across zones.
+                          With Preferred (the default), they are spread as far as the nodes have capacity. With
+                          Required, they must be spread evenly across at least two zones, and a pod stays pending if
+                          that is not possible. A change causes a rolling restart.
                         enum:
                         - Preferred
                         - Required
@@ -872,42 +890,49 @@ spec:
                       rule: "!has(self.topologySpreadConstraints) || !has(self.zoneSpread) || self.zoneSpread == 'Preferred'"
                   pools:
                     description: |-
-                      Broker groups with their own resources, storage and placement. A group that no pool has is
-                      drained and removed. Default: one pool with all groups, numbered from 0.
+                      Pools are sets of broker groups with their own resources, storage and placement. A group
+                      that belongs to no pool is drained and removed. Default: one pool that contains all groups,
+                      numbered from 0.
                     items:
                       description: |-
-                        Broker groups with consecutive numbers, and what they have instead of the settings of
+                        A range of consecutively numbered broker groups, with settings that override those in
                         spec.broker.
                       properties:
                         firstGroup:
                           default: 0
                           description: |-
-                            The number of its first broker group. A group keeps its name, queues and messages in
-                            whichever pool has its number.
+                            The group number of the pool's first broker group. A group that moves to another pool keeps
+                            its name, queues and messages.
                           format: int32
                           maximum: 998.0
                           minimum: 0.0
                           type: integer
                         groups:
                           description: |-
-                            Number of its broker groups. One pool may leave it out; it has spec.broker.groups, so
-                            `kubectl scale` and autoscalers change this pool.
+                            The number of broker groups in the pool. At most one pool may omit this field. Its size then
+                            comes from spec.broker.groups, which `kubectl scale` and autoscalers change.
                           format: int32
                           maximum: 999.0
                           minimum: 0.0
                           type: integer
                         name:
-                          description: Name of the pool, for the status. No object is named after it.
+                          description: |-
+                            The name of the pool, which is shown in the status. No Kubernetes object is named after the
+                            pool.
                           maxLength: 32
                           minLength: 1
                           pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
                           type: string
                         pod:
                           default: {}
-                          description: Where its pods run.
+                          description: >-
+                            Where the pool's pods run. Each field replaces the same field of
+                            spec.broker.pod.
                           properties:
                             affinity:
-                              description: Also replaces the default affinity, which antiAffinity describes.
+                              description: |-
+                                The affinity of the pool's pods. It replaces spec.broker.pod.affinity, and also the rules
+                                that the operator derives from antiAffinity.
                               properties:
                                 nodeAffinity:
                                   type: object
@@ -922,11 +947,11 @@ spec:
                             nodeSelector:
                               additionalProperties:
                                 type: string
-                              description: Labels that the nodes must have.
+                              description: The labels that a node must have to run the pool's pods.
                               maxProperties: 64
                               type: object
                             tolerations:
-                              description: Tolerations for taints of the nodes.
+                              description: The tolerations of the pool's pods for node taints.
                               items:
                                 properties:
                                   effect:
@@ -945,7 +970,9 @@ spec:
                               type: array
                           type: object
                         resources:
-                          description: Replaces spec.broker.resources.
+                          description: >-
+                            Resource requests and limits of the pool's brokers. They replace
+                            spec.broker.resources.
                           properties:
                             claims:
                               items:
@@ -963,20 +990,23 @@ spec:
                           type: object
                         storage:
                           default: {}
-                          description: The volumes of its brokers.
+                          description: >-
+                            The volumes of the pool's brokers. Fields that you omit are taken from
+                            spec.broker.storage.
                           properties:
                             size:
-                              description: >-
-                                Size, as in Kubernetes (20Gi). Volumes grow while the pods run, and cannot
-                                shrink.
+                              description: |-
+                                The size of each volume, as a Kubernetes quantity such as 20Gi. Volumes are expanded while
+                                the pods run, and cannot shrink.
                               maxLength: 24
                               minLength: 1
                               pattern: ^[0-9]{1,15}(\.[0-9]{1,3})?(Ki|Mi|Gi|Ti|Pi|Ei|k|M|G|T|P|E)?$
                               type: string
                             storageClassName:
                               description: |-
-                                Storage class. Brokers that have volumes of another class get new ones, one after the other,
-                                and copy everything from their masters. This needs mode dledger or spec.broker.failover.
+                                The storage class of the volumes. Brokers whose volumes have a different class get new
+                                volumes, one broker at a time, and copy all data from their masters. Such a change requires
+                                mode dledger or spec.broker.failover.
                               maxLength: 253
                               type: string
                           type: object
@@ -990,9 +1020,9 @@ spec:
                     x-kubernetes-list-type: map
                   rebalanceTopics:
                     description: |-
-                      Ordered topics that also use broker groups that were added later. Other ordered topics stay
-                      where they are, because with more queues a key goes to another queue, and its messages can
-                      overtake each other for a moment.
+                      The ordered topics that also get queues on newly added broker groups. Other ordered topics
+                      stay on their current groups, because adding queues maps keys to different queues, and
+                      messages with the same key can then briefly arrive out of order.
                     items:
                       maxLength: 127
                       minLength: 1
@@ -1001,17 +1031,19 @@ spec:
                     type: array
                   replicasPerGroup:
                     description: |-
-                      Number of brokers in a group: a master and its slaves, or the members of a dledger group.
-                      Default: 1 in single-master and multi-master (no other value is allowed), 2 with slaves, 3
-                      in dledger (must be odd).
+                      The number of brokers in each group: a master and its slaves, or the members of a dledger
+                      group. It must be 1 in the modes single-master and multi-master, and an odd number in mode
+                      dledger. Default: 1 in single-master and multi-master, 2 in the modes with slaves, and 3 in
+                      dledger.
                     format: int32
                     maximum: 9.0
                     minimum: 1.0
                     type: integer
                   resources:
                     description: |-
-                      Resource requests and limits of a broker. Default: requests of 100m and 128Mi, and a memory
-                      limit of 1Gi, or four times config.memoryBudgetBytes or config.tailRingBytes if that is more.
+                      Resource requests and limits of each broker. Default: requests of 100m CPU and 128Mi memory;
+                      the memory limit is 1Gi, or four times config.memoryBudgetBytes or config.tailRingBytes if
+                      that is larger.
                     properties:
                       claims:
                         items:
@@ -1029,12 +1061,15 @@ spec:
                     type: object
                   scaleIn:
                     default: {}
-                    description: How broker groups are removed when the spec no longer has them.
+                    description: |-
+                      Settings for the removal of broker groups that the spec no longer includes. A group is
+                      normally removed only after its messages have been consumed. These lists define the
+                      exceptions.
                     properties:
                       ignoredConsumerGroups:
                         description: |-
-                          Consumer groups that will not come back. What they have not read on the removed brokers is
-                          lost to them.
+                          Consumer groups that are no longer in use, and that the removal should not wait for. These
+                          groups lose their unconsumed messages on the removed brokers.
                         items:
                           maxLength: 255
                           minLength: 1
@@ -1043,8 +1078,8 @@ spec:
                         type: array
                       ignoredTopics:
                         description: |-
-                          Topics that no consumer group reads, for example dead-letter topics (%DLQ%orders), whose
-                          messages are not needed.
+                          Topics that no consumer group reads and whose messages may be discarded, for example
+                          dead-letter topics such as %DLQ%orders.
                         items:
                           maxLength: 255
                           minLength: 1
@@ -1053,10 +1088,10 @@ spec:
                         type: array
                       lostBrokerGroups:
                         description: |-
-                          Broker groups (broker-2) whose master is gone for good. They are removed without it, and
-                          consumers lose what they have not read there. The master must have been absent for five
-                          minutes. An entry no longer counts once its group has had a working master or was created
-                          again.
+                          The names of broker groups whose master is permanently lost, such as broker-2. When you
+                          scale in, these groups are removed without being drained, so their unconsumed messages are
+                          lost. The master must have been absent for five minutes. If the master returns or the group
+                          is recreated, the entry no longer has any effect.
                         items:
                           maxLength: 255
                           minLength: 1
@@ -1069,18 +1104,21 @@ spec:
                       size: 20Gi
                       whenDeleted: Retain
                       whenScaled: Retain
-                    description: The volume for a broker's store.
+                    description: The volume on which each broker stores its data.
                     properties:
                       size:
                         description: |-
-                          Size, as in Kubernetes (20Gi). Volumes grow while the pods run. They cannot shrink, but a
-                          size that the storage class refuses may be lowered again.
+                          The size of each volume, as a Kubernetes quantity such as 20Gi. Volumes are expanded while
+                          the pods run, and cannot shrink. However, if the storage class rejects an increase, you can
+                          lower the value again.
                         maxLength: 24
                         minLength: 1
                         pattern: ^[0-9]{1,15}(\.[0-9]{1,3})?(Ki|Mi|Gi|Ti|Pi|Ei|k|M|G|T|P|E)?$
                         type: string
                       storageClassName:
-                        description: "Storage class. Default: the cluster's default class."
+                        description: |-
+                          The storage class of the volumes. Default: the default storage class of the Kubernetes
+                          cluster.
                         maxLength: 253
                         type: string
                       whenDeleted:
@@ -1092,9 +1130,7 @@ spec:
                         type: string
                       whenScaled:
                         default: Retain
-                        description: >-
-                          Whether the volumes are kept when brokers or name servers are removed by
-                          scaling.
+                        description: Whether the volumes are kept when scaling down removes brokers or name servers.
                         enum:
                         - Retain
                         - Delete
@@ -1103,7 +1139,7 @@ spec:
                     - size
                     type: object
                     x-kubernetes-validations:
-                    - message: "storageClassName cannot be changed: the volumes exist already. Brokers can get another class in spec.broker.pools"
+                    - message: "storageClassName cannot be changed, because the volumes already exist: to move brokers to another class, use spec.broker.pools"
                       rule: >-
                         has(self.storageClassName) == has(oldSelf.storageClassName) &&
                         (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
@@ -1116,62 +1152,65 @@ spec:
                   rule: >-
                     has(self.names) == has(oldSelf.names) && (!has(self.names) || self.names ==
                     oldSelf.names)
-                - message: "spec.broker.groups, which kubectl scale sets, is the number of groups of the one pool that has none of its own: leave groups out of exactly one pool, or out of spec.broker"
+                - message: "spec.broker.groups, which kubectl scale sets, is the size of the pool that omits its own groups field: leave groups out of exactly one pool, or out of spec.broker"
                   rule: "!has(self.pools) || size(self.pools) == 0 || size(self.pools.filter(p, !has(p.groups))) == (has(self.groups) ? 1 : 0)"
-                - message: "two pools would have the same broker group: each has the numbers from its firstGroup on"
+                - message: "two pools would have the same broker group: the ranges of group numbers, which start at each pool's firstGroup, must not overlap"
                   rule: "!has(self.pools) || self.pools.all(a, self.pools.all(b, a.name == b.name || a.firstGroup > b.firstGroup || (has(b.groups) && b.groups == 0) || a.firstGroup + (has(a.groups) ? a.groups : has(self.groups) ? self.groups : 0) <= b.firstGroup))"
               clusterName:
                 description: |-
-                  The name of the cluster in RocketMQ (brokerClusterName). Default: metadata.name. Cannot be
-                  changed.
+                  The name of the cluster in RocketMQ (brokerClusterName). It cannot be changed. Default:
+                  metadata.name.
                 maxLength: 127
                 minLength: 1
                 pattern: ^[%|a-zA-Z0-9_-]+$
                 type: string
               console:
                 description: |-
-                  Web pages that show the cluster; `console: {}` is enough. Default: none. Without
-                  sign-in (`signIn`, `proxy`), whoever reaches them can read all messages.
+                  Deploys the web console. Set `console: {}` to use the default settings. Without sign-in (see
+                  `signIn` and `proxy`), anyone who can reach the console can read all messages. Default: no
+                  console.
                 properties:
                   allowChanges:
                     default: false
                     description: |-
-                      Lets the pages change the cluster, for example create topics and reset offsets. By default
-                      they only show it.
+                      Allows changes to the cluster through the console, such as creating topics and resetting
+                      offsets. If false, the console is read-only.
                     type: boolean
                   ingress:
                     description: |-
-                      An Ingress, through which browsers outside of the Kubernetes cluster reach the console.
-                      Default: none.
+                      Creates an Ingress, so that browsers outside the Kubernetes cluster can reach the console.
+                      Default: no Ingress.
                     properties:
                       annotations:
                         additionalProperties:
                           type: string
-                        description: Annotations of the Ingress, for example for a sign-in at the ingress controller.
+                        description: >-
+                          Annotations for the Ingress, for example to configure sign-in at the ingress
+                          controller.
                         maxProperties: 64
                         type: object
                       className:
-                        description: "Class of the ingress controller. Default: the cluster's default class."
+                        description: "The name of the IngressClass. Default: the default IngressClass of the Kubernetes cluster."
                         maxLength: 253
                         minLength: 1
                         pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
                         type: string
                       host:
-                        description: "DNS name of the console. Default: every name that leads to the ingress controller."
+                        description: "The DNS name of the console. Default: any host name that points to the ingress controller."
                         maxLength: 253
                         minLength: 1
                         type: string
                       path:
                         default: /
-                        description: Path of the console. No rewriting is needed.
+                        description: The URL path of the console. The ingress controller does not need to rewrite it.
                         maxLength: 253
                         minLength: 1
                         type: string
                       tlsSecretRef:
-                        description: Secret with the certificate, for https.
+                        description: The Secret that contains the TLS certificate for HTTPS.
                         properties:
                           name:
-                            description: The name of a Secret in the namespace of this object.
+                            description: The name of a Secret in the same namespace as this resource.
                             maxLength: 253
                             minLength: 1
                             pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
@@ -1184,23 +1223,25 @@ spec:
                     x-kubernetes-validations:
                     - fieldPath: .host
                       message: >-
-                        host is a DNS name such as mq.example.org, in lower-case letters and without a
-                        port
+                        host must be a DNS name such as mq.example.org, in lower-case letters and
+                        without a port
                       rule: "!has(self.host) || self.host.matches('^([*][.])?[a-z0-9]([-a-z0-9]*[a-z0-9])?([.][a-z0-9]([-a-z0-9]*[a-z0-9])?)*$')"
                     - fieldPath: .host
-                      message: host is a DNS name, not an IP address
+                      message: host must be a DNS name, not an IP address
                       rule: "!has(self.host) || !self.host.matches('^[0-9.]+$')"
                     - fieldPath: .path
-                      message: path is a plain path such as /console
+                      message: path must be a plain path such as /console
                       rule: "!has(self.path) || self.path.matches('^/([a-zA-Z0-9._~-]+/?)*$')"
                   pod:
                     default:
                       antiAffinity: Preferred
                       zoneSpread: Preferred
-                    description: Settings of the pod.
+                    description: Settings for the console's pod.
                     properties:
                       affinity:
-                        description: Replaces the default affinity, which antiAffinity describes.
+                        description: >-
+                          The affinity of the pods. It replaces the rules that the operator derives from
+                          antiAffinity.
                         properties:
                           nodeAffinity:
                             type: object
@@ -1215,23 +1256,24 @@ spec:
                       annotations:
                         additionalProperties:
                           type: string
-                        description: Additional annotations.
+                        description: Additional annotations for the pods.
                         maxProperties: 64
                         type: object
                       antiAffinity:
                         default: Preferred
                         description: |-
-                          Whether the pods of one broker group, of the name servers or of the console may share a
-                          node. Preferred (the default): only if there are not enough nodes. Required: never; a pod
-                          without a node of its own waits. A change restarts the pods one by one.
+                          Whether the brokers of one group, the name servers, or the console pods may share a node.
+                          With Preferred (the default), they share a node only if there are not enough nodes. With
+                          Required, they never share a node, and a pod stays pending until it can have its own node. A
+                          change causes a rolling restart.
                         enum:
                         - Preferred
                         - Required
                         type: string
                       env:
                         description: |-
-                          Additional environment variables. In name servers and brokers, POD_NAME, NAMESRV_ADDR and
-                          names that begin with ROCKETMQ_ belong to the operator.
+                          Additional environment variables. For name servers and brokers, the operator reserves
+                          POD_NAME, NAMESRV_ADDR and all names that begin with `ROCKETMQ_`.
                         items:
                           properties:
                             name:
@@ -1247,7 +1289,7 @@ spec:
                         maxItems: 64
                         type: array
                       imagePullSecrets:
-                        description: Secrets for private registries.
+                        description: The Secrets for pulling images from private registries.
                         items:
                           properties:
                             name:
@@ -1353,28 +1395,31 @@ spec:
                         additionalProperties:
                           type: string
                         description: |-
-                          Additional labels. Those under rocketcluster.io/, and name, instance, component and
-                          managed-by under app.kubernetes.io/, belong to the operator.
+                          Additional labels for the pods. The operator reserves all labels with the prefix
+                          `rocketcluster.io/`, and the `app.kubernetes.io/` labels `name`, `instance`, `component` and
+                          `managed-by`.
                         maxProperties: 64
                         type: object
                       nodeSelector:
                         additionalProperties:
                           type: string
-                        description: Labels that the nodes must have.
+                        description: The labels that a node must have to run the pods.
                         maxProperties: 64
                         type: object
                       priorityClassName:
-                        description: Priority class.
+                        description: The name of the pods' PriorityClass.
                         maxLength: 253
                         type: string
                       serviceAccountName:
-                        description: "A service account of yours. Default: the operator creates one without any permissions."
+                        description: |-
+                          The name of an existing service account for the pods. Default: the operator creates a
+                          service account without any permissions.
                         maxLength: 253
                         type: string
                       sidecars:
                         description: |-
-                          Additional containers of the pods, for example for logs or a service mesh. They can mount
-                          the additional volumes and, by the name data, the volume with the store.
+                          Additional containers in the pods, for example for log shipping or a service mesh. They can
+                          mount the volumes listed in `volumes`, and the server's data volume under the name `data`.
                         items:
                           properties:
                             args:
@@ -1464,7 +1509,7 @@ spec:
                         maxItems: 8
                         type: array
                       tolerations:
-                        description: Tolerations for taints of the nodes.
+                        description: The pods' tolerations for node taints.
                         items:
                           properties:
                             effect:
@@ -1482,7 +1527,9 @@ spec:
                         maxItems: 64
                         type: array
                       topologySpreadConstraints:
-                        description: Replaces the default constraint, which zoneSpread describes.
+                        description: |-
+                          The topology spread constraints of the pods. They replace the constraint that the operator
+                          derives from zoneSpread.
                         items:
                           properties:
                             labelSelector:
@@ -1515,24 +1562,25 @@ spec:
                         type: array
                       userId:
                         description: |-
-                          User and group of the processes, and group of the volume. Default: 10001, unless the
-                          operator was installed with another one, or with none, as OpenShift wants it.
+                          The ID that the processes use as both user ID and group ID. The volume also belongs to this
+                          group. Default: the ID that was chosen when the operator was installed, which is normally
+                          10001 and is left unset for OpenShift.
                         format: int64
                         minimum: 1.0
                         type: integer
                       volumeMounts:
-                        description: Where the additional volumes are mounted.
+                        description: Where the additional volumes are mounted in the main container.
                         items:
                           description: Where an additional volume is mounted.
                           properties:
                             mountPath:
-                              description: Path in the container.
+                              description: The path in the container at which the volume is mounted.
                               maxLength: 1024
                               minLength: 1
                               pattern: ^/
                               type: string
                             name:
-                              description: Name of the volume.
+                              description: The name of the volume to mount.
                               maxLength: 63
                               minLength: 1
                               type: string
@@ -1541,7 +1589,7 @@ spec:
                               description: Whether the volume is mounted read-only.
                               type: boolean
                             subPath:
-                              description: Path within the volume.
+                              description: A path within the volume to mount instead of the volume's root.
                               maxLength: 1024
                               type: string
                           required:
@@ -1555,15 +1603,12 @@ spec:
                         maxItems: 16
                         type: array
                       volumes:
-                        description: Additional volumes.
+                        description: Additional volumes for the pods.
                         items:
                           description: An additional volume with exactly one source.
                           properties:
                             configMap:
-                              description: |-
-                                Adapts a ConfigMap into a volume.
-                                
-                                The contents of the target ConfigMap's Data field will be presented in a volume as files using the keys in the Data field as the file names, unless the items element is populated with specific mappings of keys to paths. ConfigMap volumes support ownership management and SELinux relabeling.
+                              description: A ConfigMap as the source of the volume.
                               properties:
                                 defaultMode:
                                   format: int32
@@ -1581,9 +1626,7 @@ spec:
                               - name
                               type: object
                             csi:
-                              description: >-
-                                Represents a source location of a volume to mount, managed by an external CSI
-                                driver
+                              description: An ephemeral volume that a CSI driver provides.
                               properties:
                                 driver:
                                   type: string
@@ -1602,9 +1645,7 @@ spec:
                               - driver
                               type: object
                             emptyDir:
-                              description: >-
-                                Represents an empty directory for a pod. Empty directory volumes support
-                                ownership management and SELinux relabeling.
+                              description: An empty temporary directory as the source of the volume.
                               properties:
                                 medium:
                                   type: string
@@ -1612,16 +1653,12 @@ spec:
                                   x-kubernetes-preserve-unknown-fields: true
                               type: object
                             name:
-                              description: Name, as used in volumeMounts.
+                              description: The name of the volume, by which volumeMounts refers to it.
                               maxLength: 63
                               minLength: 1
                               type: string
                             persistentVolumeClaim:
-                              description: >-
-                                PersistentVolumeClaimVolumeSource references the user's PVC in the same
-                                namespace. This volume finds the bound PV and mounts that volume for the pod. A
-                                PersistentVolumeClaimVolumeSource is, essentially, a wrapper around another type of
-                                volume that is owned by someone else (the system).
+                              description: An existing PersistentVolumeClaim as the source of the volume.
                               properties:
                                 claimName:
                                   type: string
@@ -1631,7 +1668,7 @@ spec:
                               - claimName
                               type: object
                             projected:
-                              description: Represents a projected volume source
+                              description: A projected volume, which combines several sources in one directory.
                               properties:
                                 defaultMode:
                                   format: int32
@@ -1643,10 +1680,7 @@ spec:
                                   type: array
                               type: object
                             secret:
-                              description: |-
-                                Adapts a Secret into a volume.
-                                
-                                The contents of the target Secret's Data field will be presented in a volume as files using the keys in the Data field as the file names. Secret volumes support ownership management and SELinux relabeling.
+                              description: A Secret as the source of the volume.
                               properties:
                                 defaultMode:
                                   format: int32
@@ -1665,7 +1699,7 @@ spec:
                           - name
                           type: object
                           x-kubernetes-validations:
-                          - message: "a volume has exactly one source: configMap, secret, emptyDir, persistentVolumeClaim, projected or csi"
+                          - message: "a volume must have exactly one source: configMap, secret, emptyDir, persistentVolumeClaim, projected or csi"
                             rule: "[has(self.configMap), has(self.secret), has(self.emptyDir), has(self.persistentVolumeClaim), has(self.projected), has(self.csi)].filter(x, x).size() == 1"
                           - fieldPath: .name
                             message: the volume names data and config belong to the operator
@@ -1675,9 +1709,10 @@ spec:
                       zoneSpread:
                         default: Preferred
                         description: |-
-                          How the pods of one broker group, of the name servers or of the console are spread over
-                          zones. Preferred (the default): as far as nodes have room. Required: evenly, and over at
-                          least two; a pod without such a place waits. A change restarts the pods one by one.
+                          How the brokers of one group, the name servers, or the console pods are spread across zones.
+                          With Preferred (the default), they are spread as far as the nodes have capacity. With
+                          Required, they must be spread evenly across at least two zones, and a pod stays pending if
+                          that is not possible. A change causes a rolling restart.
                         enum:
                         - Preferred
                         - Required
@@ -1690,13 +1725,15 @@ spec:
                       rule: "!has(self.topologySpreadConstraints) || !has(self.zoneSpread) || self.zoneSpread == 'Preferred'"
                   proxy:
                     description: |-
-                      A proxy at which people sign in, for example with OpenID Connect. The console then acts as
-                      the user of the brokers with the same name. Default: people sign in at the console itself.
+                      An authenticating proxy that signs people in, for example with OpenID Connect. The console
+                      then acts as the broker user that has the same name as the signed-in person. Default: people
+                      sign in at the console itself.
                     properties:
                       addresses:
                         description: |-
-                          Addresses and networks of the proxy, such as `10.0.0.0/8`. The header counts only from
-                          there. Default: the console's own pod, for a proxy in `pod.sidecars`.
+                          The IP addresses or networks of the proxy, such as `10.0.0.0/8`. The console trusts the user
+                          header only in requests from these addresses. Default: the console's own pod, which suits a
+                          proxy in `pod.sidecars`.
                         items:
                           maxLength: 50
                           minLength: 1
@@ -1705,8 +1742,8 @@ spec:
                         type: array
                       userHeader:
                         description: |-
-                          The header with the name of the user, such as `X-Forwarded-User`. The proxy must remove what
-                          clients send in it.
+                          The HTTP header in which the proxy passes the user name, such as `X-Forwarded-User`. The
+                          proxy must discard any value that a client sends in this header.
                         maxLength: 100
                         minLength: 1
                         pattern: ^[A-Za-z0-9-]+$
@@ -1716,8 +1753,8 @@ spec:
                     type: object
                   resources:
                     description: |-
-                      Resource requests and limits of the console. Default: requests of 10m and 32Mi, and a memory
-                      limit of 256Mi.
+                      Resource requests and limits of the console. Default: requests of 10m CPU and 32Mi memory,
+                      and a memory limit of 256Mi.
                     properties:
                       claims:
                         items:
@@ -1735,43 +1772,44 @@ spec:
                     type: object
                   signIn:
                     description: |-
-                      Whether everybody has to sign in with a user of the brokers, whose permissions then decide
-                      what the pages show and change. Default: true if `security.authentication` is enforced.
+                      Whether people must sign in to the console as a broker user. That user's permissions
+                      determine what they can see and change. Default: true if `security.authentication` is
+                      enforced.
                     type: boolean
                 type: object
                 x-kubernetes-map-type: atomic
               hibernated:
                 default: false
                 description: |-
-                  While this is true, no pod runs. Volumes and addresses stay, whatever storage.whenScaled
-                  says.
+                  If true, all pods are stopped. The volumes and addresses are kept, regardless of
+                  storage.whenScaled.
                 type: boolean
               image:
                 description: |-
-                  The images of name servers, brokers and console. Default: the images that the operator was
-                  installed with.
+                  The container images of the name servers, the brokers and the console. Default: the images
+                  that were configured when the operator was installed.
                 properties:
                   digests:
-                    description: Pins images by their digests. The tag of such an image is only a label.
+                    description: Pins images to digests. For a pinned image, the tag is only informational.
                     properties:
                       broker:
-                        description: "Digest of mqbroker: `sha256:` and 64 hexadecimal digits."
+                        description: "The digest of the mqbroker image: `sha256:` followed by 64 hexadecimal digits."
                         maxLength: 71
                         pattern: ^sha256:[0-9a-f]{64}$
                         type: string
                       nameServer:
-                        description: "Digest of mqnamesrv: `sha256:` and 64 hexadecimal digits."
+                        description: "The digest of the mqnamesrv image: `sha256:` followed by 64 hexadecimal digits."
                         maxLength: 71
                         pattern: ^sha256:[0-9a-f]{64}$
                         type: string
                       tools:
-                        description: "Digest of rocketctl: `sha256:` and 64 hexadecimal digits."
+                        description: "The digest of the rocketctl image: `sha256:` followed by 64 hexadecimal digits."
                         maxLength: 71
                         pattern: ^sha256:[0-9a-f]{64}$
                         type: string
                     type: object
                   pullPolicy:
-                    description: When nodes pull the images.
+                    description: The `imagePullPolicy` of the containers.
                     enum:
                     - Always
                     - IfNotPresent
@@ -1779,13 +1817,15 @@ spec:
                     - null
                     type: string
                   repository:
-                    description: Registry and path, without the name of the image.
+                    description: |-
+                      The registry and path of the images, without the image name. The images are
+                      `<repository>/mqnamesrv`, `<repository>/mqbroker` and `<repository>/rocketctl`.
                     maxLength: 400
                     minLength: 1
                     pattern: ^[a-zA-Z0-9][a-zA-Z0-9._:/-]*$
                     type: string
                   tag:
-                    description: Tag of all images. A change restarts the pods one by one.
+                    description: The tag of all images. A change causes a rolling restart.
                     maxLength: 128
                     minLength: 1
                     pattern: ^[a-zA-Z0-9_][a-zA-Z0-9_.-]*$
@@ -1795,48 +1835,53 @@ spec:
                 additionalProperties:
                   type: string
                 description: |-
-                  Additional labels of all objects of the cluster, for example for costs or backups. A change
-                  restarts the pods one by one. Those under rocketcluster.io/, and name, instance, component
-                  and managed-by under app.kubernetes.io/, belong to the operator.
+                  Additional labels for all Kubernetes objects of the cluster, for example for cost allocation
+                  or backup tools. A change causes a rolling restart. The operator reserves all labels with
+                  the prefix `rocketcluster.io/`, and the `app.kubernetes.io/` labels `name`, `instance`,
+                  `component` and `managed-by`.
                 maxProperties: 64
                 type: object
               listeners:
                 description: |-
-                  More ways to the name servers and brokers, for example from outside of the Kubernetes
-                  cluster. Adding or removing one restarts the pods one by one. Default: only the Services for
-                  clients inside, which are always there.
+                  Additional entry points to the name servers and brokers, for example for clients outside the
+                  Kubernetes cluster. Adding or removing a listener causes a rolling restart. The Services for
+                  clients inside the Kubernetes cluster always exist, with or without listeners. Default:
+                  none.
                 items:
-                  description: >-
-                    One more way to the name servers and brokers. Its clients get routes with its
-                    own addresses.
+                  description: |-
+                    An additional entry point to the name servers and brokers. Clients that connect through a
+                    listener receive routes with that listener's addresses.
                   properties:
                     annotations:
                       additionalProperties:
                         type: string
                       description: |-
-                        Annotations of the Services. In a value, `{host}` stands for the host of the Service; one
-                        that has none does not get this annotation.
+                        Annotations for the listener's Services. In a value, `{host}` is replaced by the advertised
+                        host of the Service. A Service without a host does not get the annotations that contain
+                        `{host}`.
                       maxProperties: 64
                       type: object
                     brokers:
-                      description: Hosts and annotations of single brokers.
+                      description: Hosts and annotations for individual brokers.
                       items:
-                        description: What one broker has instead of, or beside, the settings of its listener.
+                        description: Settings for one broker that override or extend the settings of the listener.
                         properties:
                           annotations:
                             additionalProperties:
                               type: string
-                            description: More annotations of its Service.
+                            description: Additional annotations for this broker's Service.
                             maxProperties: 64
                             type: object
                           host:
-                            description: The name or IP that clients are told for it.
+                            description: The host name or IP address that is advertised to clients for this broker.
                             maxLength: 253
                             minLength: 1
                             pattern: ^[a-zA-Z0-9.:-]+$
                             type: string
                           pod:
-                            description: The broker's pod, such as demo-broker-0-0. It need not exist yet.
+                            description: >-
+                              The name of the broker's pod, such as demo-broker-0-0. The pod does not have to
+                              exist yet.
                             maxLength: 63
                             minLength: 1
                             type: string
@@ -1850,8 +1895,9 @@ spec:
                       x-kubernetes-list-type: map
                     externalTrafficPolicy:
                       description: |-
-                        As in a Service. With Local, brokers see the IPs of clients, and only the node of a pod
-                        leads to it. Default: Cluster.
+                        The `externalTrafficPolicy` of the listener's Services. With Local, brokers see the IP
+                        addresses of clients, but a pod is reachable only through the node on which it runs.
+                        Default: Cluster.
                       enum:
                       - Cluster
                       - Local
@@ -1859,33 +1905,34 @@ spec:
                       type: string
                     firstPort:
                       description: |-
-                        The first port that clients use. It belongs to the name servers, and the ports of the broker
-                        groups follow in the order of their numbers.
+                        The first port of the range to which clients connect. The name servers use this port. The
+                        broker groups use the ports that follow, in the order of their group numbers.
                       format: int32
                       maximum: 65500.0
                       minimum: 1.0
                       type: integer
                     grpcBootstrapPort:
                       description: |-
-                        The port of one more Service, which leads to any ready broker. Clients that speak gRPC find
-                        all brokers from there. Default: none; they get the IPs of several brokers, or the name of
-                        the first one.
+                        Creates an additional Service on this port, which forwards to any ready broker. gRPC clients
+                        connect to it to discover all brokers. Default: no such Service; gRPC clients use the IP
+                        addresses of several brokers, or the host name of the first broker.
                       format: int32
                       maximum: 65535.0
                       minimum: 1.0
                       type: integer
                     host:
                       description: |-
-                        The name or IP that clients are told. In `{name}.mq.example.org`, each broker puts the name
-                        of its pod, and the name servers that of their StatefulSet. Without `{name}` and without
-                        firstPort, it is only for the name servers. Default: the address of the node, load balancer
-                        or Service.
+                        The host name or IP address that is advertised to clients. Each broker needs a distinct
+                        address, so brokers use this host only if it contains `{name}` or if you set firstPort.
+                        Otherwise, only the name servers use it. In a host such as `{name}.mq.example.org`, `{name}`
+                        becomes the pod name for a broker (demo-broker-0-0), and the StatefulSet name for the name
+                        servers (demo-namesrv). Default: the address of the node, load balancer or Service.
                       maxLength: 190
                       minLength: 1
                       pattern: ^([a-z0-9-]*[{]name[}][a-z0-9-]*\.)?[a-zA-Z0-9.:-]+$
                       type: string
                     ipFamilyPolicy:
-                      description: "As in a Service. Default: SingleStack."
+                      description: "The `ipFamilyPolicy` of the listener's Services. Default: SingleStack."
                       enum:
                       - SingleStack
                       - PreferDualStack
@@ -1893,11 +1940,13 @@ spec:
                       - null
                       type: string
                     loadBalancerClass:
-                      description: Class of the load balancers.
+                      description: The `loadBalancerClass` of the listener's Services.
                       maxLength: 253
                       type: string
                     loadBalancerSourceRanges:
-                      description: "Clients that the load balancers admit, such as 203.0.113.0/24. Default: all."
+                      description: |-
+                        The client networks that the load balancers accept, such as 203.0.113.0/24. Default: all
+                        addresses.
                       items:
                         maxLength: 50
                         minLength: 1
@@ -1905,9 +1954,9 @@ spec:
                       maxItems: 64
                       type: array
                     name:
-                      description: >-
-                        Up to eight lower-case letters and digits. The names of its Services end with
-                        it.
+                      description: |-
+                        The name of the listener: up to eight lowercase letters and digits. It is appended to the
+                        names of the listener's Services.
                       maxLength: 8
                       minLength: 1
                       pattern: ^[a-z][a-z0-9]*$
@@ -1915,20 +1964,23 @@ spec:
                     portsPerGroup:
                       default: 9
                       description: |-
-                        With firstPort: the ports that each group number has, three for each broker. A change gives
-                        the brokers other ports.
+                        The number of ports that are reserved for each broker group if firstPort is set. Each broker
+                        needs three ports. Changing this value moves the brokers to different ports.
                       format: int32
                       maximum: 27.0
                       minimum: 3.0
                       type: integer
                     tls:
                       description: |-
-                        Whether this listener refuses clients without TLS; `tls: {}` does. It needs security.tls,
-                        which has the certificate. Default: as security.tls.mode says.
+                        The TLS mode of this listener. Set `tls: {}` to reject clients that do not use TLS. This
+                        field requires security.tls, which provides the certificate. Default: the mode in
+                        security.tls.mode.
                       properties:
                         mode:
                           default: Enforcing
-                          description: "Enforcing (the default): clients without TLS are refused. Permissive: both are accepted."
+                          description: |-
+                            With Enforcing (the default), the listener rejects clients that do not use TLS. With
+                            Permissive, it accepts clients with and without TLS.
                           enum:
                           - Permissive
                           - Enforcing
@@ -1937,9 +1989,10 @@ spec:
                       x-kubernetes-map-type: atomic
                     type:
                       description: |-
-                        NodePort: through ports of the nodes. LoadBalancer: each broker gets one, and the name
-                        servers one together. HostPort: through the standard ports of the nodes on which the pods
-                        run. ClusterIP: through the addresses of Services, or through a proxy of yours.
+                        How clients reach the pods. With NodePort, they connect to node ports. With LoadBalancer,
+                        each broker gets its own load balancer, and the name servers share one. With HostPort,
+                        clients connect to the standard ports on the nodes where the pods run. With ClusterIP, they
+                        connect to the addresses of Services, or through your own proxy.
                       enum:
                       - NodePort
                       - LoadBalancer
@@ -1952,24 +2005,26 @@ spec:
                   type: object
                   x-kubernetes-validations:
                   - fieldPath: .name
-                    message: the name nodes belongs to the operator
+                    message: the listener name nodes is reserved for the operator
                     rule: self.name != 'nodes'
                   - fieldPath: .firstPort
-                    message: "NodePort needs firstPort: the first of the node ports that this listener may use"
+                    message: >-
+                      type NodePort requires firstPort, which is the first node port that this
+                      listener may use
                     rule: self.type != 'NodePort' || has(self.firstPort)
                   - fieldPath: .firstPort
-                    message: firstPort goes with NodePort, or with ClusterIP and the host of your proxy
+                    message: firstPort requires type NodePort, or type ClusterIP with host set to your proxy
                     rule: "!has(self.firstPort) || self.type == 'NodePort' || self.type == 'ClusterIP' && has(self.host)"
                   - fieldPath: .externalTrafficPolicy
-                    message: externalTrafficPolicy goes with NodePort or LoadBalancer
+                    message: externalTrafficPolicy requires type NodePort or LoadBalancer
                     rule: "!has(self.externalTrafficPolicy) || self.type in ['NodePort', 'LoadBalancer']"
                   - fieldPath: .ipFamilyPolicy
-                    message: ipFamilyPolicy is for Services, and HostPort has none
+                    message: ipFamilyPolicy applies to Services, and a HostPort listener has no Services
                     rule: "!has(self.ipFamilyPolicy) || self.type != 'HostPort'"
                   - fieldPath: .grpcBootstrapPort
                     message: >-
-                      grpcBootstrapPort goes with LoadBalancer, ClusterIP, or NodePort and host;
-                      otherwise the status lists the IPs of several brokers
+                      grpcBootstrapPort requires type LoadBalancer, type ClusterIP, or type NodePort
+                      with host; otherwise, use the broker IPs that the status lists
                     rule: "!has(self.grpcBootstrapPort) || self.type in ['LoadBalancer', 'ClusterIP'] || self.type == 'NodePort' && has(self.host)"
                 maxItems: 4
                 type: array
@@ -1977,12 +2032,15 @@ spec:
                 - name
                 x-kubernetes-list-type: map
                 x-kubernetes-validations:
-                - message: only one listener can have the standard ports of the nodes (HostPort)
+                - message: >-
+                    only one listener can have type HostPort, because it occupies the standard
+                    ports of the nodes
                   rule: size(self.filter(l, l.type == 'HostPort')) <= 1
               mode:
                 description: |-
-                  How the brokers work together. The numbers in a mode's name are its default size, not a
-                  limit.
+                  The deployment mode, which determines whether and how brokers replicate messages. In a
+                  mode's name, 2m-2s stands for the default size of two masters and two slaves. A cluster can
+                  be larger.
                 enum:
                 - single-master
                 - multi-master
@@ -2000,28 +2058,30 @@ spec:
                     size: 1Gi
                     whenDeleted: Retain
                     whenScaled: Retain
-                description: The name servers.
+                description: Settings for the name servers.
                 properties:
                   config:
                     additionalProperties:
                       x-kubernetes-preserve-unknown-fields: true
                     default: {}
-                    description: Keys of namesrv.conf, with upstream's names.
+                    description: Settings for namesrv.conf. The keys have the same names as in Apache RocketMQ.
                     maxProperties: 256
                     type: object
                   disruptionBudget:
                     description: The PodDisruptionBudget of the name servers.
                     properties:
                       maxUnavailable:
-                        description: "Pods of one budget that may be missing. With more, a drain can stop all sends. Default: 1."
+                        description: |-
+                          The maximum number of pods in one budget that may be unavailable. With a value above 1, a
+                          node drain can block all producers. Default: 1.
                         format: int32
                         maximum: 27.0
                         minimum: 1.0
                         type: integer
                       policy:
                         description: |-
-                          Managed (the default): the operator makes the budgets. Unmanaged: it makes none, for example
-                          because you have your own.
+                          Whether the operator manages the PodDisruptionBudgets. With Managed (the default), the
+                          operator creates them. With Unmanaged, it creates none, so that you can provide your own.
                         enum:
                         - Managed
                         - Unmanaged
@@ -2032,10 +2092,12 @@ spec:
                     default:
                       antiAffinity: Preferred
                       zoneSpread: Preferred
-                    description: Settings of the pods.
+                    description: Settings for the name server pods.
                     properties:
                       affinity:
-                        description: Replaces the default affinity, which antiAffinity describes.
+                        description: >-
+                          The affinity of the pods. It replaces the rules that the operator derives from
+                          antiAffinity.
                         properties:
                           nodeAffinity:
                             type: object
@@ -2050,23 +2112,24 @@ spec:
                       annotations:
                         additionalProperties:
                           type: string
-                        description: Additional annotations.
+                        description: Additional annotations for the pods.
                         maxProperties: 64
                         type: object
                       antiAffinity:
                         default: Preferred
                         description: |-
-                          Whether the pods of one broker group, of the name servers or of the console may share a
-                          node. Preferred (the default): only if there are not enough nodes. Required: never; a pod
-                          without a node of its own waits. A change restarts the pods one by one.
+                          Whether the brokers of one group, the name servers, or the console pods may share a node.
+                          With Preferred (the default), they share a node only if there are not enough nodes. With
+                          Required, they never share a node, and a pod stays pending until it can have its own node. A
+                          change causes a rolling restart.
                         enum:
                         - Preferred
                         - Required
                         type: string
                       env:
                         description: |-
-                          Additional environment variables. In name servers and brokers, POD_NAME, NAMESRV_ADDR and
-                          names that begin with ROCKETMQ_ belong to the operator.
+                          Additional environment variables. For name servers and brokers, the operator reserves
+                          POD_NAME, NAMESRV_ADDR and all names that begin with `ROCKETMQ_`.
                         items:
                           properties:
                             name:
@@ -2082,7 +2145,7 @@ spec:
                         maxItems: 64
                         type: array
                       imagePullSecrets:
-                        description: Secrets for private registries.
+                        description: The Secrets for pulling images from private registries.
                         items:
                           properties:
                             name:
@@ -2188,28 +2251,31 @@ spec:
                         additionalProperties:
                           type: string
                         description: |-
-                          Additional labels. Those under rocketcluster.io/, and name, instance, component and
-                          managed-by under app.kubernetes.io/, belong to the operator.
+                          Additional labels for the pods. The operator reserves all labels with the prefix
+                          `rocketcluster.io/`, and the `app.kubernetes.io/` labels `name`, `instance`, `component` and
+                          `managed-by`.
                         maxProperties: 64
                         type: object
                       nodeSelector:
                         additionalProperties:
                           type: string
-                        description: Labels that the nodes must have.
+                        description: The labels that a node must have to run the pods.
                         maxProperties: 64
                         type: object
                       priorityClassName:
-                        description: Priority class.
+                        description: The name of the pods' PriorityClass.
                         maxLength: 253
                         type: string
                       serviceAccountName:
-                        description: "A service account of yours. Default: the operator creates one without any permissions."
+                        description: |-
+                          The name of an existing service account for the pods. Default: the operator creates a
+                          service account without any permissions.
                         maxLength: 253
                         type: string
                       sidecars:
                         description: |-
-                          Additional containers of the pods, for example for logs or a service mesh. They can mount
-                          the additional volumes and, by the name data, the volume with the store.
+                          Additional containers in the pods, for example for log shipping or a service mesh. They can
+                          mount the volumes listed in `volumes`, and the server's data volume under the name `data`.
                         items:
                           properties:
                             args:
@@ -2299,7 +2365,7 @@ spec:
                         maxItems: 8
                         type: array
                       tolerations:
-                        description: Tolerations for taints of the nodes.
+                        description: The pods' tolerations for node taints.
                         items:
                           properties:
                             effect:
@@ -2317,7 +2383,9 @@ spec:
                         maxItems: 64
                         type: array
                       topologySpreadConstraints:
-                        description: Replaces the default constraint, which zoneSpread describes.
+                        description: |-
+                          The topology spread constraints of the pods. They replace the constraint that the operator
+                          derives from zoneSpread.
                         items:
                           properties:
                             labelSelector:
@@ -2350,24 +2418,25 @@ spec:
                         type: array
                       userId:
                         description: |-
-                          User and group of the processes, and group of the volume. Default: 10001, unless the
-                          operator was installed with another one, or with none, as OpenShift wants it.
+                          The ID that the processes use as both user ID and group ID. The volume also belongs to this
+                          group. Default: the ID that was chosen when the operator was installed, which is normally
+                          10001 and is left unset for OpenShift.
                         format: int64
                         minimum: 1.0
                         type: integer
                       volumeMounts:
-                        description: Where the additional volumes are mounted.
+                        description: Where the additional volumes are mounted in the main container.
                         items:
                           description: Where an additional volume is mounted.
                           properties:
                             mountPath:
-                              description: Path in the container.
+                              description: The path in the container at which the volume is mounted.
                               maxLength: 1024
                               minLength: 1
                               pattern: ^/
                               type: string
                             name:
-                              description: Name of the volume.
+                              description: The name of the volume to mount.
                               maxLength: 63
                               minLength: 1
                               type: string
@@ -2376,7 +2445,7 @@ spec:
                               description: Whether the volume is mounted read-only.
                               type: boolean
                             subPath:
-                              description: Path within the volume.
+                              description: A path within the volume to mount instead of the volume's root.
                               maxLength: 1024
                               type: string
                           required:
@@ -2390,15 +2459,12 @@ spec:
                         maxItems: 16
                         type: array
                       volumes:
-                        description: Additional volumes.
+                        description: Additional volumes for the pods.
                         items:
                           description: An additional volume with exactly one source.
                           properties:
                             configMap:
-                              description: |-
-                                Adapts a ConfigMap into a volume.
-                                
-                                The contents of the target ConfigMap's Data field will be presented in a volume as files using the keys in the Data field as the file names, unless the items element is populated with specific mappings of keys to paths. ConfigMap volumes support ownership management and SELinux relabeling.
+                              description: A ConfigMap as the source of the volume.
                               properties:
                                 defaultMode:
                                   format: int32
@@ -2416,9 +2482,7 @@ spec:
                               - name
                               type: object
                             csi:
-                              description: >-
-                                Represents a source location of a volume to mount, managed by an external CSI
-                                driver
+                              description: An ephemeral volume that a CSI driver provides.
                               properties:
                                 driver:
                                   type: string
@@ -2437,9 +2501,7 @@ spec:
                               - driver
                               type: object
                             emptyDir:
-                              description: >-
-                                Represents an empty directory for a pod. Empty directory volumes support
-                                ownership management and SELinux relabeling.
+                              description: An empty temporary directory as the source of the volume.
                               properties:
                                 medium:
                                   type: string
@@ -2447,16 +2509,12 @@ spec:
                                   x-kubernetes-preserve-unknown-fields: true
                               type: object
                             name:
-                              description: Name, as used in volumeMounts.
+                              description: The name of the volume, by which volumeMounts refers to it.
                               maxLength: 63
                               minLength: 1
                               type: string
                             persistentVolumeClaim:
-                              description: >-
-                                PersistentVolumeClaimVolumeSource references the user's PVC in the same
-                                namespace. This volume finds the bound PV and mounts that volume for the pod. A
-                                PersistentVolumeClaimVolumeSource is, essentially, a wrapper around another type of
-                                volume that is owned by someone else (the system).
+                              description: An existing PersistentVolumeClaim as the source of the volume.
                               properties:
                                 claimName:
                                   type: string
@@ -2466,7 +2524,7 @@ spec:
                               - claimName
                               type: object
                             projected:
-                              description: Represents a projected volume source
+                              description: A projected volume, which combines several sources in one directory.
                               properties:
                                 defaultMode:
                                   format: int32
@@ -2478,10 +2536,7 @@ spec:
                                   type: array
                               type: object
                             secret:
-                              description: |-
-                                Adapts a Secret into a volume.
-                                
-                                The contents of the target Secret's Data field will be presented in a volume as files using the keys in the Data field as the file names. Secret volumes support ownership management and SELinux relabeling.
+                              description: A Secret as the source of the volume.
                               properties:
                                 defaultMode:
                                   format: int32
@@ -2500,7 +2555,7 @@ spec:
                           - name
                           type: object
                           x-kubernetes-validations:
-                          - message: "a volume has exactly one source: configMap, secret, emptyDir, persistentVolumeClaim, projected or csi"
+                          - message: "a volume must have exactly one source: configMap, secret, emptyDir, persistentVolumeClaim, projected or csi"
                             rule: "[has(self.configMap), has(self.secret), has(self.emptyDir), has(self.persistentVolumeClaim), has(self.projected), has(self.csi)].filter(x, x).size() == 1"
                           - fieldPath: .name
                             message: the volume names data and config belong to the operator
@@ -2510,9 +2565,10 @@ spec:
                       zoneSpread:
                         default: Preferred
                         description: |-
-                          How the pods of one broker group, of the name servers or of the console are spread over
-                          zones. Preferred (the default): as far as nodes have room. Required: evenly, and over at
-                          least two; a pod without such a place waits. A change restarts the pods one by one.
+                          How the brokers of one group, the name servers, or the console pods are spread across zones.
+                          With Preferred (the default), they are spread as far as the nodes have capacity. With
+                          Required, they must be spread evenly across at least two zones, and a pod stays pending if
+                          that is not possible. A change causes a rolling restart.
                         enum:
                         - Preferred
                         - Required
@@ -2525,16 +2581,16 @@ spec:
                       rule: "!has(self.topologySpreadConstraints) || !has(self.zoneSpread) || self.zoneSpread == 'Preferred'"
                   replicas:
                     description: |-
-                      Number of name servers. Default: 1 in single-master, 3 with broker.failover, else 2. Brokers
-                      need no restart after a change.
+                      The number of name servers. Changing it does not restart the brokers. Default: 1 in mode
+                      single-master, 3 with broker.failover, and 2 otherwise.
                     format: int32
                     maximum: 9.0
                     minimum: 1.0
                     type: integer
                   resources:
                     description: |-
-                      Resource requests and limits of a name server. Default: requests of 50m and 32Mi, and a
-                      memory limit of 512Mi.
+                      Resource requests and limits of each name server. Default: requests of 50m CPU and 32Mi
+                      memory, and a memory limit of 512Mi.
                     properties:
                       claims:
                         items:
@@ -2555,18 +2611,21 @@ spec:
                       size: 1Gi
                       whenDeleted: Retain
                       whenScaled: Retain
-                    description: The volume for the file of the key-value tables.
+                    description: The volume on which each name server stores its key-value configuration.
                     properties:
                       size:
                         description: |-
-                          Size, as in Kubernetes (20Gi). Volumes grow while the pods run. They cannot shrink, but a
-                          size that the storage class refuses may be lowered again.
+                          The size of each volume, as a Kubernetes quantity such as 20Gi. Volumes are expanded while
+                          the pods run, and cannot shrink. However, if the storage class rejects an increase, you can
+                          lower the value again.
                         maxLength: 24
                         minLength: 1
                         pattern: ^[0-9]{1,15}(\.[0-9]{1,3})?(Ki|Mi|Gi|Ti|Pi|Ei|k|M|G|T|P|E)?$
                         type: string
                       storageClassName:
-                        description: "Storage class. Default: the cluster's default class."
+                        description: |-
+                          The storage class of the volumes. Default: the default storage class of the Kubernetes
+                          cluster.
                         maxLength: 253
                         type: string
                       whenDeleted:
@@ -2578,9 +2637,7 @@ spec:
                         type: string
                       whenScaled:
                         default: Retain
-                        description: >-
-                          Whether the volumes are kept when brokers or name servers are removed by
-                          scaling.
+                        description: Whether the volumes are kept when scaling down removes brokers or name servers.
                         enum:
                         - Retain
                         - Delete
@@ -2589,18 +2646,21 @@ spec:
                     - size
                     type: object
                     x-kubernetes-validations:
-                    - message: "storageClassName cannot be changed: the volumes exist already. Brokers can get another class in spec.broker.pools"
+                    - message: "storageClassName cannot be changed, because the volumes already exist: to move brokers to another class, use spec.broker.pools"
                       rule: >-
                         has(self.storageClassName) == has(oldSelf.storageClassName) &&
                         (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
                 type: object
               networkPolicy:
                 description: |-
-                  A NetworkPolicy that admits only clients, the other pods of the cluster, the operator, and
-                  readers of metrics; `networkPolicy: {}` is enough. Default: none.
+                  Creates a NetworkPolicy that allows connections only from clients, the other pods of the
+                  cluster, the operator, and metrics scrapers. Set `networkPolicy: {}` to use the default
+                  settings. Default: no NetworkPolicy.
                 properties:
                   clients:
-                    description: "Who may connect as a client, as in a NetworkPolicy. Default: everybody."
+                    description: |-
+                      The peers that may connect as clients, in the format of a NetworkPolicy's `from` list.
+                      Default: all peers.
                     items:
                       properties:
                         ipBlock:
@@ -2616,7 +2676,7 @@ spec:
                     maxItems: 32
                     type: array
                   consoleClients:
-                    description: "Who may connect to the console. Default: the same as clients."
+                    description: "The peers that may connect to the console. Default: the same peers as in `clients`."
                     items:
                       properties:
                         ipBlock:
@@ -2633,14 +2693,14 @@ spec:
                     type: array
                   egress:
                     description: |-
-                      Limits the pods' own connections to DNS and to each other; `egress: {}` is enough. A
-                      namespace that denies egress by default needs it. Default: the policy says nothing about
-                      egress.
+                      Restricts the pods' outgoing connections to DNS and to the other pods of the cluster. Set
+                      `egress: {}` to enable this restriction. You need this field in a namespace that denies
+                      egress by default. Default: the policy does not cover egress.
                     properties:
                       additionalRules:
-                        description: >-
-                          Egress rules as in a NetworkPolicy, for example for the object store with the
-                          backups.
+                        description: |-
+                          Additional egress rules in the format of a NetworkPolicy, for example to reach the object
+                          store that holds the backups.
                         items:
                           properties:
                             ports:
@@ -2659,7 +2719,9 @@ spec:
                     type: object
                     x-kubernetes-map-type: atomic
                   metricsClients:
-                    description: "Who may connect to the ports for metrics and to the backup sidecars. Default: everybody."
+                    description: |-
+                      The peers that may connect to the metrics ports and to the backup sidecars. Default: all
+                      peers.
                     items:
                       properties:
                         ipBlock:
@@ -2678,21 +2740,24 @@ spec:
                 x-kubernetes-map-type: atomic
               paused:
                 default: false
-                description: While this is true, the operator changes nothing.
+                description: If true, the operator makes no changes to the cluster.
                 type: boolean
               security:
-                description: "Users, permissions and TLS. Default: whoever reaches the servers may do everything."
+                description: |-
+                  Settings for authentication, permissions and TLS. Default: anyone who can reach the servers
+                  has full access.
                 properties:
                   authentication:
                     description: |-
-                      Users and permissions; `authentication: {}` is enough. The Secret NAME-rocketmq-admin has
-                      the first user, who may do everything. Default: everybody may do everything.
+                      Enables users and permissions. Set `authentication: {}` to use the default settings. The
+                      Secret NAME-rocketmq-admin, where NAME is the name of the RocketCluster, holds the first
+                      user, who has all permissions. Default: every client has full access.
                     properties:
                       mode:
                         default: Enforcing
                         description: |-
-                          Enforcing (the default): brokers refuse requests without a user or without the permission.
-                          Permissive: users exist, and nothing is refused yet.
+                          With Enforcing (the default), brokers reject requests that are not authenticated or that
+                          lack the required permission. With Permissive, users exist, but no request is rejected yet.
                         enum:
                         - Permissive
                         - Enforcing
@@ -2701,14 +2766,15 @@ spec:
                     x-kubernetes-map-type: atomic
                   brokersPasswordRenewal:
                     description: |-
-                      With `authentication`: the renewal of the password for the brokers' requests to each other.
-                      The pods restart one by one, and clients notice nothing.
+                      Renews the password with which the brokers authenticate to each other. This field applies
+                      only if `authentication` is set. A renewal causes rolling restarts, and is transparent to
+                      clients.
                     properties:
                       generation:
                         default: 1
-                        description: >-
-                          A higher number than before begins a renewal. An earlier one returns to its
-                          password.
+                        description: |-
+                          Increase this number to start a renewal. Setting an earlier number returns to the password
+                          of that generation.
                         format: int32
                         maximum: 1000.0
                         minimum: 1.0
@@ -2716,20 +2782,23 @@ spec:
                     type: object
                   caRenewal:
                     description: |-
-                      With `tls`: the renewal of the operator's own authority. It also begins by itself, a year
-                      before the authority expires. No pod restarts.
+                      Renews the operator's own certificate authority (CA). This field applies only if `tls` is
+                      set. A renewal also starts automatically one year before the CA expires. No pods are
+                      restarted.
                     properties:
                       generation:
                         default: 1
-                        description: A higher number than before begins a renewal.
+                        description: Increase this number to start a renewal.
                         format: int32
                         maximum: 1000.0
                         minimum: 1.0
                         type: integer
                       overlap:
                         description: |-
-                          The time that clients get to take over what is new; at most 90d. 0s revokes the old
-                          credential. Default: 7d for a password; 30d for each of the two waits of an authority.
+                          How long clients have to switch to the new credential. The maximum is 90d. With 0s, the old
+                          credential is revoked without a grace period. A CA renewal waits this long twice: before it
+                          starts to use the new CA, and before it stops trusting the old CA. Default: 7d for a
+                          password, 30d for a CA.
                         maxLength: 8
                         pattern: ^(0|[1-9][0-9]*)[smhd]$
                         type: string
@@ -2740,15 +2809,16 @@ spec:
                       rule: "!has(self.overlap) || [int(self.overlap.substring(0, size(self.overlap) - 1)) * {'s': 1, 'm': 60, 'h': 3600, 'd': 86400}[self.overlap.substring(size(self.overlap) - 1)]].all(s, s >= 0 && s <= 7776000)"
                   tls:
                     description: |-
-                      TLS for clients and between the servers; `tls: {}` is enough. Default: servers also accept
-                      TLS, with certificates that nobody can check.
+                      Enables TLS for clients and between the servers. Set `tls: {}` to use the default settings.
+                      Default: the servers accept plaintext, and also TLS with certificates that clients cannot
+                      verify.
                     properties:
                       mode:
                         default: Enforcing
                         description: |-
-                          Enforcing (the default): servers refuse clients without TLS. Permissive: they accept both,
-                          for a cluster whose clients do not all use TLS yet. The servers check each other's
-                          certificates in both modes.
+                          With Enforcing (the default), servers reject clients that do not use TLS. With Permissive,
+                          they accept clients with and without TLS, which helps while you move clients to TLS. In both
+                          modes, the servers verify each other's certificates.
                         enum:
                         - Permissive
                         - Enforcing
@@ -2756,16 +2826,17 @@ spec:
                       requireClientCertificates:
                         default: false
                         description: |-
-                          Whether clients also need a certificate of the same authority. This takes effect with mode
-                          Enforcing.
+                          If true, clients must present a certificate from the same CA as the servers' certificate.
+                          This takes effect only in mode Enforcing.
                         type: boolean
                       secretRef:
                         description: |-
-                          A Secret with tls.crt, tls.key and ca.crt, as cert-manager writes it. Default: the operator
-                          makes certificates with an authority of its own, in the Secret NAME-rocketmq-tls.
+                          A Secret with the keys tls.crt, tls.key and ca.crt, in the format that cert-manager writes.
+                          Default: the operator issues certificates from its own CA and stores them in the Secret
+                          NAME-rocketmq-tls, where NAME is the name of the RocketCluster.
                         properties:
                           name:
-                            description: The name of a Secret in the namespace of this object.
+                            description: The name of a Secret in the same namespace as this resource.
                             maxLength: 253
                             minLength: 1
                             pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
@@ -2779,20 +2850,21 @@ spec:
               tenants:
                 description: |-
                   Other namespaces whose topics, consumer groups and users may refer to this cluster. Removing
-                  one revokes its users, and deletes no messages. Default: none.
+                  a tenant revokes its users, but does not delete any messages. Default: none.
                 items:
                   description: A namespace that may use the cluster.
                   properties:
                     namespace:
-                      description: The namespace. The operator must watch it.
+                      description: The tenant's namespace. The operator must be configured to watch this namespace.
                       maxLength: 63
                       minLength: 1
                       pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
                       type: string
                     prefix:
                       description: |-
-                        All topics and consumer groups that begin with it belong to the tenant, and its users have
-                        such names, too. It ends with '-', such as `billing-`.
+                        The tenant's name prefix, which must end with a hyphen, as in `billing-`. All topics and
+                        consumer groups whose names begin with the prefix belong to the tenant. The names of the
+                        tenant's users also begin with it.
                       maxLength: 32
                       minLength: 2
                       pattern: ^[a-z][-a-z0-9]*-$
@@ -2803,47 +2875,53 @@ spec:
                         queues: 1000
                         topics: 100
                         users: 20
-                      description: What the tenant may have. A lower quota takes nothing away that exists.
+                      description: |-
+                        Limits on the resources that the tenant may create. Lowering a limit does not remove
+                        existing resources.
                       properties:
                         consumerGroups:
                           default: 100
-                          description: Consumer groups, including those that were kept.
+                          description: |-
+                            The maximum number of consumer groups, including groups that were retained when their
+                            RocketConsumerGroup was deleted.
                           format: int32
                           maximum: 5000.0
                           minimum: 0.0
                           type: integer
                         perUser:
-                          description: >-
-                            Limits of each user on each broker. The quota of a RocketUser can only lower
-                            them.
+                          description: |-
+                            Limits for each user of the tenant, which each broker enforces separately. The quota of a
+                            RocketUser can lower these limits, but cannot raise them.
                           properties:
                             bytesInPerSecond:
-                              description: Bytes a second that producers may send.
+                              description: The maximum number of bytes per second that producers may send.
                               format: int64
                               minimum: 1.0
                               type: integer
                             bytesOutPerSecond:
-                              description: Bytes a second that consumers may get.
+                              description: The maximum number of bytes per second that consumers may receive.
                               format: int64
                               minimum: 1.0
                               type: integer
                             connections:
-                              description: Connections that may send or consume.
+                              description: The maximum number of connections that may send or consume messages.
                               format: int64
                               minimum: 1.0
                               type: integer
                             messagesInPerSecond:
-                              description: Messages a second that producers may send.
+                              description: The maximum number of messages per second that producers may send.
                               format: int64
                               minimum: 1.0
                               type: integer
                             messagesOutPerSecond:
-                              description: Messages a second that consumers may get.
+                              description: The maximum number of messages per second that consumers may receive.
                               format: int64
                               minimum: 1.0
                               type: integer
                             waitingPolls:
-                              description: Pulls and pops that may wait. A push consumer has one for each queue.
+                              description: |-
+                                The maximum number of pull and pop requests that may wait for messages at the same time. A
+                                push consumer keeps one such request open for each queue.
                               format: int64
                               minimum: 1.0
                               type: integer
@@ -2851,20 +2929,22 @@ spec:
                           x-kubernetes-map-type: atomic
                         queues:
                           default: 1000
-                          description: The sum of `queues` of these topics.
+                          description: The maximum sum of `queues` over all topics of the tenant.
                           format: int32
                           minimum: 0.0
                           type: integer
                         topics:
                           default: 100
-                          description: Topics, including those that were kept when their objects were deleted.
+                          description: |-
+                            The maximum number of topics, including topics that were retained when their RocketTopic was
+                            deleted.
                           format: int32
                           maximum: 5000.0
                           minimum: 0.0
                           type: integer
                         users:
                           default: 20
-                          description: Users.
+                          description: The maximum number of users.
                           format: int32
                           maximum: 5000.0
                           minimum: 0.0
@@ -2881,24 +2961,26 @@ spec:
                 - namespace
                 x-kubernetes-list-type: map
                 x-kubernetes-validations:
-                - message: no prefix of a tenant may begin with that of another one
+                - message: a tenant's prefix must not begin with the prefix of another tenant
                   rule: self.all(a, self.exists_one(b, b.prefix.startsWith(a.prefix)))
               updates:
                 default:
                   policy: Automatic
                 description: |-
-                  When this cluster takes over what a new version of the operator changes: pod settings and
-                  default images. Changes of this spec are carried out at once.
+                  Controls when this cluster adopts the pod settings and default images of a new operator
+                  version. Changes that you make to this spec are applied immediately.
                 properties:
                   maintenanceWindows:
-                    description: "Automatic updates begin only in these windows. Default: at any time."
+                    description: |-
+                      The time windows in which an automatic update may start. An update that has started
+                      continues after the window ends. Default: at any time.
                     items:
-                      description: >-
-                        A time in which updates may begin. An update that has begun is finished even if
-                        the window ends.
+                      description: |-
+                        A time window in which updates may start. An update that has started continues after the window
+                        ends.
                       properties:
                         days:
-                          description: "Days on which the window begins. Default: every day."
+                          description: "The days on which the window starts. Default: every day."
                           items:
                             description: A day of the week.
                             enum:
@@ -2913,17 +2995,17 @@ spec:
                           maxItems: 7
                           type: array
                         duration:
-                          description: Its length, from 1h to 24h.
+                          description: The length of the window, from 1h to 24h.
                           maxLength: 8
                           pattern: ^(0|[1-9][0-9]*)[smhd]$
                           type: string
                         start:
-                          description: Time of day at which it begins, such as 02:30.
+                          description: The time of day at which the window starts, such as 02:30.
                           maxLength: 5
                           pattern: ^([01][0-9]|2[0-3]):[0-5][0-9]$
                           type: string
                         timeZone:
-                          description: "Time zone, such as Europe/Berlin. Default: UTC."
+                          description: "The time zone of the start time, such as Europe/Berlin. Default: UTC."
                           maxLength: 64
                           minLength: 1
                           type: string
@@ -2940,16 +3022,18 @@ spec:
                   policy:
                     default: Automatic
                     description: |-
-                      Automatic (the default): one cluster after the other, in the order of namespace and name.
-                      Manual: only when the annotation rocketcluster.io/update-to has the version.
+                      What starts an update. With Automatic (the default), the operator updates one cluster at a
+                      time, ordered by namespace and name. With Manual, the cluster is updated only when you set
+                      its annotation `rocketcluster.io/update-to` to the new version.
                     enum:
                     - Automatic
                     - Manual
                     type: string
                   skipImageCheck:
                     description: |-
-                      With true, servers get a new image without the pod that first pulls and runs it, for example
-                      because a quota leaves no room for that pod. This also applies to changes of spec.image.
+                      If true, the operator rolls out a new image without first pulling and running it in a test
+                      pod. Use this if, for example, a resource quota leaves no room for the test pod. The setting
+                      also applies to changes of spec.image.
                     type: boolean
                 type: object
             required:
@@ -2957,15 +3041,15 @@ spec:
             type: object
             x-kubernetes-validations:
             - fieldPath: .mode
-              message: "to and from dledger there is no change in place, because the log formats differ: make a second cluster and migrate"
+              message: "the mode cannot be changed to or from dledger, because the log formats differ: create a second cluster and migrate to it"
               rule: (self.mode == 'dledger') == (oldSelf.mode == 'dledger')
             - message: single-master has one broker group; use mode multi-master for more
               rule: >-
                 self.mode != 'single-master' || !has(self.broker) || !has(self.broker.groups)
                 || self.broker.groups == 1
             - message: >-
-                single-master and multi-master have one broker in a group; slaves come with
-                2m-2s-async and 2m-2s-sync
+                single-master and multi-master have one broker in a group; to add slaves, use
+                mode 2m-2s-async or 2m-2s-sync
               rule: "!(self.mode in ['single-master', 'multi-master']) || !has(self.broker) || !has(self.broker.replicasPerGroup) || self.broker.replicasPerGroup == 1"
             - message: "2m-2s-async and 2m-2s-sync need a slave: replicasPerGroup of 2 or more"
               rule: "!(self.mode in ['2m-2s-async', '2m-2s-sync']) || !has(self.broker) || !has(self.broker.replicasPerGroup) || self.broker.replicasPerGroup >= 2"
@@ -2977,17 +3061,17 @@ spec:
                 spec.broker.failover promotes a slave, so it needs mode 2m-2s-async or
                 2m-2s-sync; a dledger group elects its master without it
               rule: "!has(self.broker) || !has(self.broker.failover) || self.mode in ['2m-2s-async', '2m-2s-sync']"
-            - message: "spec.broker.failover.dataDurability is for mode 2m-2s-sync, in which sends wait for a slave: remove it, or change the mode"
+            - message: "spec.broker.failover.dataDurability applies only to mode 2m-2s-sync, in which the master waits for a slave: remove it, or change the mode"
               rule: "!has(self.broker) || !has(self.broker.failover) || !has(self.broker.failover.dataDurability) || self.mode == '2m-2s-sync'"
-            - message: "with spec.broker.failover a majority of the name servers elects the masters, and it must survive the loss of one: set nameServer.replicas to 3 or 5"
+            - message: "with spec.broker.failover, a majority of the name servers elects the masters, and a majority must remain if one name server fails: set nameServer.replicas to 3 or 5"
               rule: "!has(self.broker) || !has(self.broker.failover) || (has(self.nameServer) && has(self.nameServer.replicas) ? self.nameServer.replicas : 3) in [3, 5]"
             - message: "nameServer.replicas cannot be changed while the name servers elect the masters: remove spec.broker.failover first, and add it again afterwards"
               rule: "!has(self.broker) || !has(self.broker.failover) || !has(oldSelf.broker) || !has(oldSelf.broker.failover) || (has(self.nameServer) && has(self.nameServer.replicas) ? self.nameServer.replicas : 3) == (has(oldSelf.nameServer) && has(oldSelf.nameServer.replicas) ? oldSelf.nameServer.replicas : 3)"
             - message: >-
-                tls of a listener needs spec.security.tls, which has the certificate; with mode
-                Permissive there, clients inside need no TLS
+                tls of a listener needs spec.security.tls, which provides the certificate; set
+                its mode to Permissive if clients inside Kubernetes should not need TLS
               rule: "!has(self.listeners) || self.listeners.all(l, !has(l.tls)) || has(self.security) && has(self.security.tls)"
-            - message: "spec.bootstrap.restore is for a new cluster, because existing data is never replaced: create another RocketCluster"
+            - message: "spec.bootstrap.restore can be set only on a new cluster, because existing data is never overwritten: create another RocketCluster"
               rule: "!has(self.bootstrap) || !has(self.bootstrap.restore) || (has(oldSelf.bootstrap) && has(oldSelf.bootstrap.restore))"
           status:
             default:
@@ -2995,44 +3079,48 @@ spec:
             description: The status of a RocketCluster, written by the operator.
             properties:
               appliedSpecHash:
-                description: >-
-                  A fingerprint of the spec, without spec.paused, that was last carried out
-                  completely.
+                description: |-
+                  A hash of the last spec that the operator applied completely. The hash does not include
+                  spec.paused.
                 type: string
               brokerGroups:
-                description: One row for each broker group, in the order of their numbers. None is left out.
+                description: >-
+                  One entry for each broker group, ordered by group number. This list is always
+                  complete.
                 items:
                   description: One broker group.
                   properties:
                     epoch:
-                      description: The number of the last election (failover).
+                      description: The sequence number of the last election. It is set only with failover.
                       format: int64
                       type: integer
                     inSyncSet:
                       description: |-
-                        The pods that may become master without a loss, including the master (failover). Only for
-                        groups that have rows in status.brokers.
+                        The pods that can become master without losing messages, including the current master. It is
+                        set only with failover, and only for groups that are listed in status.brokers.
                       items:
                         type: string
                       maxItems: 9
                       type: array
                       x-kubernetes-list-type: set
                     lastElection:
-                      description: The last election (failover). Only for groups that have rows in status.brokers.
+                      description: |-
+                        The group's last election. It is set only with failover, and only for groups that are listed
+                        in status.brokers.
                       properties:
                         elected:
                           description: The pod that was elected.
                           type: string
                         previousMaster:
-                          description: The pod that was master before.
+                          description: The pod that was the master before the election.
                           type: string
                         reason:
-                          description: >-
-                            Created, MasterLost, MasterRestarted, MasterResigned, Requested, LongestLog or
-                            Forced.
+                          description: |-
+                            Why the election was held: Created, MasterLost, MasterRestarted, MasterResigned, Requested,
+                            LongestLog or Forced.
                           type: string
                         time:
-                          description: When it was held.
+                          description: The time of the election.
                           format: date-time
                           type: string
                       required:
@@ -3041,29 +3129,29 @@ spec:
                       - time
                       type: object
                     master:
-                      description: The pod that has the role of the master.
+                      description: The pod that is currently the master.
                       type: string
                     masterAddress:
-                      description: The address of the master, while it is ready.
+                      description: The address of the master. It is set only while the master is ready.
                       type: string
                     name:
-                      description: Broker name.
+                      description: The broker name of the group.
                       type: string
                     pool:
-                      description: Its pool, if the spec has or had one for it.
+                      description: The pool to which the group belongs or last belonged, if any.
                       type: string
                     readyReplicas:
                       default: 0
-                      description: The number of its brokers that are ready, registered and in sync.
+                      description: The number of brokers in the group that are ready, registered and in sync.
                       format: int32
                       type: integer
                     replicas:
                       default: 0
-                      description: The number of its brokers that should run.
+                      description: The number of brokers that should run in the group.
                       format: int32
                       type: integer
                     term:
-                      description: The master's election term (dledger).
+                      description: The election term of the master. It is set only in mode dledger.
                       format: int64
                       type: integer
                   required:
@@ -3077,52 +3165,56 @@ spec:
                 x-kubernetes-list-type: map
               brokerVolumeSize:
                 description: |-
-                  The size of the largest volume of the brokers, without pools that have their own size;
-                  spec.broker.storage cannot ask for less.
+                  The size of the largest broker volume, excluding pools that set their own size. You cannot
+                  set spec.broker.storage.size below this value.
                 maxLength: 24
                 type: string
               brokers:
                 description: |-
-                  One row for each broker. If desiredBrokers is above 200, whole groups are left out: first
-                  those whose brokers are all ready and up to date.
+                  One entry for each broker, up to 200 entries. In a larger cluster, whole groups are omitted,
+                  starting with the groups whose brokers are all ready and up to date.
                 items:
                   description: One broker.
                   properties:
                     address:
-                      description: The address given to clients.
+                      description: The address that is advertised to clients.
                       type: string
                     brokerId:
-                      description: The broker id; 0 is the master.
+                      description: The broker ID. The master has the ID 0.
                       format: int64
                       type: integer
                     configHash:
-                      description: Hash of the configuration file with which the broker started.
+                      description: The hash of the configuration file with which the broker started.
                       type: string
                     inSync:
-                      description: Whether the broker follows its master and has caught up.
+                      description: Whether the broker replicates from its master and has caught up.
                       type: boolean
                     listenerAddresses:
                       additionalProperties:
                         type: string
-                      description: The address given to the clients of each listener, by its name.
+                      description: >-
+                        The address that is advertised to the clients of each listener, keyed by
+                        listener name.
                       type: object
                     name:
-                      description: Broker name; all brokers of a group have the same.
+                      description: The broker name, which all brokers of a group share.
                       type: string
                     node:
-                      description: The node of its pod.
+                      description: The node on which the pod runs.
                       type: string
                     pod:
-                      description: Its pod.
+                      description: The name of the broker's pod.
                       type: string
                     ready:
-                      description: Whether the pod is ready and every name server knows the broker.
+                      description: Whether the pod is ready and the broker is registered with every name server.
                       type: boolean
                     registered:
-                      description: Whether every name server knows the broker under its address.
+                      description: >-
+                        Whether the broker is registered with every name server under its current
+                        address.
                       type: boolean
                     role:
-                      description: Master or slave; not set while its group has no master.
+                      description: The role of the broker. It is not set while the group has no master.
                       enum:
                       - Master
                       - Slave
@@ -3134,10 +3226,10 @@ spec:
                         settings.
                       type: boolean
                     version:
-                      description: Version of the broker.
+                      description: The software version of the broker.
                       type: string
                     zone:
-                      description: The zone of that node, if it is known.
+                      description: The zone of the pod's node, if it is known.
                       type: string
                   required:
                   - name
@@ -3155,8 +3247,9 @@ spec:
               conditions:
                 default: []
                 description: |-
-                  Conditions: Ready, Available, Progressing, Degraded, UpdatePending, SurvivesNodeLoss,
-                  SurvivesZoneLoss; and while they are true, Reconciling, Stalled and SecurityWarning.
+                  The conditions of the cluster are Ready, Available, Progressing, Degraded, UpdatePending,
+                  SurvivesNodeLoss and SurvivesZoneLoss. In addition, Reconciling, Stalled and SecurityWarning
+                  are listed while they are true.
                 items:
                   properties:
                     lastTransitionTime:
@@ -3186,16 +3279,18 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               console:
-                description: The console, while the spec has one.
+                description: The status of the console. It is present only if the spec enables the console.
                 properties:
                   address:
-                    description: The address within the Kubernetes cluster.
+                    description: The URL of the console inside the Kubernetes cluster.
                     type: string
                   externalAddress:
-                    description: The address of the Ingress, if it has a host.
+                    description: >-
+                      The URL of the console through its Ingress. It is set only if the Ingress has a
+                      host.
                     type: string
                   ready:
-                    description: Whether the console can be opened.
+                    description: Whether the console is ready to serve requests.
                     type: boolean
                 required:
                 - address
@@ -3207,38 +3302,38 @@ spec:
                 type: integer
               groups:
                 description: |-
-                  The number of broker groups that spec.broker.groups counts, without new ones that have not
-                  opened yet.
+                  The current number of broker groups, as the scale subresource reports it. Pools that set
+                  their own size are not included. A new group is included once it accepts messages.
                 format: int32
                 type: integer
               grpc:
-                description: Addresses for clients that speak gRPC.
+                description: The endpoint for gRPC clients, from which they discover all brokers.
                 properties:
                   address:
-                    description: "`name:port`."
+                    description: The address for gRPC clients, in the form `name:port`.
                     type: string
                 required:
                 - address
                 type: object
               inSyncBrokers:
                 description: |-
-                  The number of brokers that have everything their master has, masters included. Only for
-                  groups with more than one broker.
+                  The number of brokers that have caught up with their master, including the masters
+                  themselves. It is reported only for groups with more than one broker.
                 format: int32
                 type: integer
               listeners:
-                description: One row for each entry of spec.listeners.
+                description: The addresses of each listener in spec.listeners.
                 items:
                   description: Where the clients of a listener connect.
                   properties:
                     grpc:
-                      description: For clients that speak gRPC. Several addresses are separated by `;`.
+                      description: The addresses for gRPC clients, separated by `;`.
                       type: string
                     name:
-                      description: Name of the listener.
+                      description: The name of the listener.
                       type: string
                     nameServers:
-                      description: The name servers, for remoting clients. Several addresses are separated by `;`.
+                      description: The name server addresses for remoting clients, separated by `;`.
                       type: string
                   required:
                   - name
@@ -3250,19 +3345,19 @@ spec:
                 x-kubernetes-list-type: map
               migration:
                 description: |-
-                  One row for each broker group, while the spec has bootstrap.migration. Of more than 100
-                  groups, those that have taken over are left out first.
+                  The migration progress of each broker group, while bootstrap.migration is set. If there are
+                  more than 100 groups, the groups that have already taken over are omitted first.
                 items:
-                  description: How far one broker group has moved.
+                  description: The migration progress of one broker group.
                   properties:
                     message:
                       description: What the step is waiting for.
                       type: string
                     name:
-                      description: Broker name of the group.
+                      description: The broker name of the group.
                       type: string
                     step:
-                      description: What is being done.
+                      description: The current step of the group's migration.
                       enum:
                       - Copying
                       - InSync
@@ -3280,22 +3375,22 @@ spec:
                 - name
                 x-kubernetes-list-type: map
               nameServerVolumeSize:
-                description: >-
-                  The size of the largest volume of the name servers; the spec cannot ask for
-                  less.
+                description: |-
+                  The size of the largest name server volume. You cannot set spec.nameServer.storage.size
+                  below this value.
                 maxLength: 24
                 type: string
               nameServers:
-                description: The name servers and their addresses for clients.
+                description: The state of the name servers, and the addresses at which clients reach them.
                 properties:
                   address:
-                    description: "`name:port`, for Java clients."
+                    description: The name server address for Java clients, in the form `name:port`.
                     type: string
                   clusterIpAddress:
-                    description: "`ip:port`, for any client."
+                    description: The name server address in the form `ip:port`, which works with any client.
                     type: string
                   httpAddress:
-                    description: "`http://name:port`, for Go clients."
+                    description: The name server address for Go clients, in the form `http://name:port`.
                     type: string
                   nodes:
                     description: >-
@@ -3303,21 +3398,21 @@ spec:
                       each of them.
                     type: string
                   pods:
-                    description: One row for each name server.
+                    description: One entry for each name server.
                     items:
                       description: One name server.
                       properties:
                         node:
-                          description: The node of its pod.
+                          description: The node on which the pod runs.
                           type: string
                         pod:
-                          description: Its pod.
+                          description: The name of the name server's pod.
                           type: string
                         ready:
-                          description: Whether the pod is ready and answers the operator.
+                          description: Whether the pod is ready and responds to the operator.
                           type: boolean
                         zone:
-                          description: The zone of that node, if it is known.
+                          description: The zone of the pod's node, if it is known.
                           type: string
                       required:
                       - pod
@@ -3329,11 +3424,11 @@ spec:
                     - pod
                     x-kubernetes-list-type: map
                   ready:
-                    description: Number of ready name servers.
+                    description: The number of name servers that are ready.
                     format: int32
                     type: integer
                   replicas:
-                    description: Number of requested name servers.
+                    description: The number of name servers that the spec requests.
                     format: int32
                     type: integer
                 required:
@@ -3343,17 +3438,17 @@ spec:
                 type: object
               observedGeneration:
                 description: |-
-                  The generation of the spec to which this status belongs; -1 until the operator has looked at
-                  it.
+                  The generation of the spec that this status describes. It is -1 until the operator has
+                  processed the resource.
                 format: int64
                 type: integer
               operatorVersion:
-                description: Version of the operator that wrote this status.
+                description: The version of the operator that wrote this status.
                 type: string
               overrides:
                 description: |-
-                  What users have asked for that differs from normal operation: a paused or hibernated
-                  cluster, fenced brokers, and annotations of pods.
+                  The manual overrides of normal operation that are in effect: a paused or hibernated cluster,
+                  fenced brokers, and pod annotations that control the operator.
                 items:
                   type: string
                 maxItems: 100
@@ -3364,20 +3459,24 @@ spec:
                 format: int32
                 type: integer
               restoreDrill:
-                description: The last restore drills, with broker.backup.drill.
+                description: The results of the latest restore drills, if broker.backup.drill is set.
                 properties:
                   durationSeconds:
-                    description: How long the slowest of them took, from the first download to the last check.
+                    description: |-
+                      The duration of the slowest of the brokers' latest drills, from the first download to the
+                      last check.
                     format: int64
                     type: integer
                   message:
-                    description: What they have found.
+                    description: A description of the results of the drills.
                     type: string
                   succeeded:
-                    description: Whether all of them have succeeded.
+                    description: Whether the latest drill of every broker succeeded.
                     type: boolean
                   time:
-                    description: When the oldest of them ended.
+                    description: |-
+                      The earliest time at which any broker's latest drill ended. In other words, every broker has
+                      finished a drill at or after this time.
                     format: date-time
                     type: string
                 required:
@@ -3388,34 +3487,36 @@ spec:
                 type: object
               restored:
                 description: |-
-                  Whether all brokers have run since the cluster began with a backup. From then on, an empty
-                  volume is never filled from bootstrap.restore.
+                  Whether all brokers have started since the cluster was restored from a backup. Once this is
+                  true, an empty volume is never restored from bootstrap.restore again.
                 type: boolean
               restoredAt:
-                description: When a broker was last filled from a backup.
+                description: The last time that a broker was restored from a backup.
                 format: date-time
                 type: string
               scaleIn:
-                description: The removal of a broker group, while one goes on.
+                description: The progress of removing a broker group. It is present only during a removal.
                 properties:
                   group:
-                    description: Broker name of the group.
+                    description: The broker name of the group that is being removed.
                     type: string
                   message:
                     description: What the step is waiting for.
                     type: string
                   messages:
                     description: |-
-                      How many messages still have to be read or delivered, if the group reports it. The number is
-                      rounded up to two significant digits.
+                      The number of messages that still have to be consumed or delivered, if the group reports it.
+                      The number is rounded up to two significant digits.
                     format: int64
                     type: integer
                   progressed:
-                    description: When the step began or that number fell last.
+                    description: |-
+                      The time of the last progress, which is when the step started or when `messages` last
+                      decreased.
                     format: date-time
                     type: string
                   step:
-                    description: What is being done.
+                    description: The current step of the removal.
                     enum:
                     - MovingTopics
                     - Draining
@@ -3428,7 +3529,9 @@ spec:
                 - step
                 type: object
               selector:
-                description: "For the scale subresource: a label selector for the first broker of each of these groups."
+                description: |-
+                  The label selector of the scale subresource. It selects the first broker of each group that
+                  spec.broker.groups controls.
                 type: string
               upToDateBrokers:
                 description: The number of brokers that run with the requested settings.
@@ -3436,27 +3539,28 @@ spec:
                 type: integer
               version:
                 description: |-
-                  The oldest version of the operator whose pod settings and default images the cluster still
-                  has. While it differs from operatorVersion, the condition UpdatePending says what the update
-                  waits for.
+                  The oldest operator version whose pod settings and default images the cluster still uses.
+                  While it differs from operatorVersion, the UpdatePending condition explains what the update
+                  is waiting for.
                 type: string
               waiting:
                 description: |-
-                  What the cluster is waiting for, with the start of each wait. Of more than 100 waits, those
-                  for pods that do not run and the oldest ones are listed.
+                  What the cluster is waiting for, and since when. The list holds at most 100 entries. If
+                  there are more, entries for pods that are not running are kept first, and then the oldest
+                  ones.
                 items:
                   description: |-
                     Something that the cluster is waiting for. If it takes longer than five minutes, the condition
                     Degraded reports it.
                   properties:
                     for:
-                      description: The pod or the step that is waited for.
+                      description: The pod or the step that the cluster is waiting for.
                       type: string
                     message:
-                      description: The reason, if it is known.
+                      description: The reason for the wait, if it is known.
                       type: string
                     since:
-                      description: Start of the wait.
+                      description: The time at which the wait started.
                       format: date-time
                       type: string
                   required:
@@ -3477,18 +3581,20 @@ spec:
         type: object
         x-kubernetes-validations:
         - message: >-
-            metadata.name may have at most 41 characters, so that the names of all objects
-            made from it fit
+            metadata.name may have at most 41 characters, because the names of other
+            objects are derived from it
           rule: size(self.metadata.name) <= 41
-        - message: "metadata.name becomes the name of Services: lower-case letters, digits and '-', beginning with a letter"
+        - message: >-
+            metadata.name is used in Service names, so it must consist of lower-case
+            letters, digits and '-', beginning with a letter
           rule: self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
         - message: "spec.broker.storage.size: a volume cannot shrink"
           rule: "!has(self.spec.broker) || !has(self.spec.broker.storage) || !has(oldSelf.spec.broker) || !has(oldSelf.spec.broker.storage) || self.spec.broker.storage.size == oldSelf.spec.broker.storage.size || quantity(self.spec.broker.storage.size).compareTo(quantity(has(self.status) && has(self.status.brokerVolumeSize) ? self.status.brokerVolumeSize : oldSelf.spec.broker.storage.size)) >= 0"
         - message: "spec.nameServer.storage.size: a volume cannot shrink"
           rule: "!has(self.spec.nameServer) || !has(self.spec.nameServer.storage) || !has(oldSelf.spec.nameServer) || !has(oldSelf.spec.nameServer.storage) || self.spec.nameServer.storage.size == oldSelf.spec.nameServer.storage.size || quantity(self.spec.nameServer.storage.size).compareTo(quantity(has(self.status) && has(self.status.nameServerVolumeSize) ? self.status.nameServerVolumeSize : oldSelf.spec.nameServer.storage.size)) >= 0"
-        - message: "spec.clusterName cannot be changed: clients, tools and the brokers' stores know the cluster by it"
+        - message: "spec.clusterName cannot be changed: clients, tools and the brokers' stores identify the cluster by this name"
           rule: "(has(self.spec.clusterName) ? self.spec.clusterName : self.metadata.name) == (has(oldSelf.spec.clusterName) ? oldSelf.spec.clusterName : oldSelf.metadata.name)"
-        - message: "spec.bootstrap.migration is for a new cluster, because existing data is never replaced: create another RocketCluster"
+        - message: "spec.bootstrap.migration can be set only on a new cluster, because existing data is never overwritten: create another RocketCluster"
           rule: "!has(self.spec.bootstrap) || !has(self.spec.bootstrap.migration) || (has(oldSelf.spec.bootstrap) && has(oldSelf.spec.bootstrap.migration)) || (has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.reason == 'MigrationNotFinished'))"
     served: true
     storage: true

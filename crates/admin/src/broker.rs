@@ -141,7 +141,8 @@ impl AdminClient {
     ///
     /// The values are zero if the broker has counted nothing under this key. Apache's
     /// `AdminBrokerProcessor.ViewBrokerStatsData` reports that case as `SYSTEM_ERROR`. A request
-    /// that `plain_acl.yml` denies gets the same code, so a second request tells the two apart.
+    /// that `plain_acl.yml` denies gets the same code, so a second request, the probe, tells the
+    /// two cases apart.
     pub async fn broker_stats(
         &self,
         broker: &str,
@@ -159,9 +160,12 @@ impl AdminClient {
                 // The probe needs the same permission, and has no other reason to fail.
                 let probe = RemotingCommand::request(request_code::GET_COLD_DATA_FLOW_CTR_INFO);
                 match self.call(broker, probe).await {
+                    // The probe was denied too, so the first error was a denial.
                     Err(probe_error) if probe_error.code() == error.code() => Err(error),
+                    // The probe got no response, so the cause of the first error stays unknown.
                     Err(probe_error) if probe_error.code().is_none() => Err(probe_error),
-                    // The probe succeeded, or Apache's 4.9 responded that it does not know it.
+                    // The probe succeeded, or Apache's 4.9 responded that it does not know the
+                    // request code. Either way access is allowed, so the counter is empty.
                     _ => Ok(BrokerStatsData::default()),
                 }
             }

@@ -135,8 +135,10 @@ impl AdminClient {
     }
 
     /// Calls the name servers in turn, with hedging as in gRPC (gRFC A6): the next call begins when
-    /// one fails, or after [`HEDGING_DELAY`]. The first response is the result, unless it has one
-    /// of the `non_fatal_codes`.
+    /// one fails, or after [`HEDGING_DELAY`], while the earlier calls keep running.
+    ///
+    /// The first response is the result, unless it has one of the `non_fatal_codes`. If no name
+    /// server gives such a result, the last error is returned.
     pub(crate) async fn hedge<T, F: Future<Output = Result<T>>>(
         &self,
         call: impl Fn(String) -> F,
@@ -145,22 +147,29 @@ impl AdminClient {
         let mut addresses = self.name_server_addresses().await?.into_iter();
         let mut calls = FuturesUnordered::new();
         let mut last_error = AdminError::NoNameServer;
+        // An error without a code means that the server gave no usable response.
+        let is_non_fatal = |error: &AdminError| {
+            error
+                .code()
+                .is_none_or(|code| non_fatal_codes.contains(&code))
+        };
 
         loop {
+            // Start the call to the next name server, if there is one left.
             calls.extend(addresses.next().map(|address| call(address.to_string())));
             let Ok(finished) = tokio::time::timeout(HEDGING_DELAY, calls.next()).await else {
                 continue;
             };
 
             let error = match finished {
-                Some(Err(error)) if error.code().is_none_or(|c| non_fatal_codes.contains(&c)) => {
-                    error
-                }
+                Some(Err(error)) if is_non_fatal(&error) => error,
                 Some(result) => return result,
+                // No call is running and no address is left, so every name server has failed.
                 None => return Err(last_error),
             };
 
-            // "No leader" is more informative than the failure of another name server.
+            // Keep a `CONTROLLER_NOT_LEADER` error, because it is more informative than a later
+            // failure of another name server.
             if last_error.code() != Some(CONTROLLER_NOT_LEADER) {
                 last_error = error;
             }
@@ -231,8 +240,12 @@ impl AdminClient {
         header(address, &response)
     }
 
-    /// Reads a whole table page by page. A broker without paging sends it in one response. Returns
+    /// Reads a whole table page by page, and returns its version and its rows by name. Returns
     /// `None` if the table still has the version `known_version`.
+    ///
+    /// `split_page` extracts the version and the rows from the body of a response. A broker without
+    /// paging sends the whole table in one response. If the table changes between two pages, the
+    /// read starts over, and after too many restarts it fails with [`AdminError::Unsettled`].
     pub(crate) async fn fetch_paged_table<B: DeserializeOwned, T>(
         &self,
         broker: &str,
@@ -250,6 +263,7 @@ impl AdminClient {
         };
 
         loop {
+            // The request names the version of the pages so far, which is empty for the first page.
             let version_json = pages
                 .version()
                 .and_then(|version| serde_json::to_string(version).ok());
@@ -270,8 +284,9 @@ impl AdminClient {
                 total_row_count: total_rows(broker, &response, spec.total_rows_header_key)?,
             });
             page_size = PAGE_SIZE;
+
             match step {
-                MetadataPagingStep::From(next_index) => start_index = next_index,
+                MetadataPagingStep::ReadFrom(next_index) => start_index = next_index,
                 MetadataPagingStep::GiveUp => {
                     return Err(AdminError::Unsettled(spec.description, broker.to_owned()));
                 }

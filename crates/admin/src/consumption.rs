@@ -124,14 +124,17 @@ struct FailedCopies {
 }
 
 /// Whether a copy with the same unique key stems from this message, and not from one that was
-/// forwarded to another topic. Clients may leave the namespace out of the original topic.
+/// forwarded to another topic.
+///
+/// A copy names its original topic in `RETRY_TOPIC`, where clients may leave out the namespace. If
+/// the message is itself a retry, the original topics of both are compared.
 fn has_same_origin(copy: &MessageExt, message: &MessageExt) -> bool {
     let original_topic = |m: &MessageExt| m.properties.get(property::RETRY_TOPIC).cloned();
-    original_topic(copy).is_none_or(|origin| {
+    original_topic(copy).is_none_or(|copy_origin| {
         let without_namespace = message.topic.rsplit('%').next();
-        message.topic == origin
-            || without_namespace == Some(&origin)
-            || original_topic(message) == Some(origin)
+        message.topic == copy_origin
+            || without_namespace == Some(&copy_origin)
+            || original_topic(message) == Some(copy_origin)
     })
 }
 
@@ -150,10 +153,10 @@ fn is_filtered(message: &MessageExt, members: Option<&ConsumerConnection>) -> Op
     Some(!tags.is_empty() && !tags.contains("*") && !tag.is_some_and(|tag| tags.contains(tag)))
 }
 
-/// Returns the newest retry or dead letter of a message that `broker` stores, with the name of the
-/// broker that stores the copy.
+/// Returns the newest retry or dead letter of `message`, with the name of the broker that holds
+/// this copy. `broker_name` is the broker that stores the message itself.
 fn newest_copy<'a>(
-    broker: &str,
+    broker_name: &str,
     message: &MessageExt,
     failed: &'a FailedCopies,
 ) -> Option<&'a (String, MessageExt)> {
@@ -162,16 +165,20 @@ fn newest_copy<'a>(
         .copies
         .iter()
         .filter(|(_, copy)| has_same_origin(copy, message))
-        .filter(|(holder, copy)| holder != broker || store_order(copy) > store_order(message))
+        // On the message's own broker, only a later record can be a copy of the message.
+        .filter(|(holder, copy)| holder != broker_name || store_order(copy) > store_order(message))
         .max_by_key(|(_, copy)| store_order(copy))
 }
 
 /// Determines what a group has done with a message, and where its newest copy is if it has failed.
 ///
-/// `stats` must have been read before `failed`, because a copy is stored before the committed
-/// offset passes its message.
+/// `broker_name` is the broker that stores the message. `members` are the group's connections and
+/// `stats` are its offsets on that broker; each is `None` if the broker has not reported it.
+///
+/// `stats` must have been read before `failed`. A copy is stored before the committed offset passes
+/// its message, so in this order a failed message cannot appear to be consumed.
 fn consumption_state(
-    broker: &str,
+    broker_name: &str,
     message: &MessageExt,
     members: Option<&ConsumerConnection>,
     stats: Option<&ConsumeStats>,
@@ -180,7 +187,7 @@ fn consumption_state(
     use MessageConsumptionState as State;
 
     let queue_offsets = |m: &MessageExt| {
-        let queue = MessageQueue::new(&m.topic, broker, m.queue_id);
+        let queue = MessageQueue::new(&m.topic, broker_name, m.queue_id);
         stats?.offset_table.get(&queue)
     };
     let is_committed = |m: &MessageExt| {
@@ -188,7 +195,7 @@ fn consumption_state(
     };
 
     // If the message has failed, its newest copy determines the state.
-    if let Some((holder, copy)) = newest_copy(broker, message, failed) {
+    if let Some((holder, copy)) = newest_copy(broker_name, message, failed) {
         let state = if copy.topic.starts_with(DLQ_GROUP_TOPIC_PREFIX) {
             State::DeadLetter
         } else if !is_committed(copy) {
@@ -196,6 +203,7 @@ fn consumption_state(
         } else if failed.is_complete {
             State::ConsumedAfterRetry
         } else {
+            // This retry may have failed too, and the search may have missed the next copy.
             State::Committed
         };
         let location = MessageCopyLocation {
@@ -208,22 +216,29 @@ fn consumption_state(
         return (state, Some(location));
     }
 
+    // No copy was found, so the state follows from the subscription and from the offsets in the
+    // message's own queue.
     let is_fetched = queue_offsets(message)
         .and_then(|offsets| offsets.pull_offset)
         .is_some_and(|pull_offset| pull_offset > message.queue_offset);
     let state = if members.is_some_and(|m| m.message_model == MessageModel::Broadcasting) {
         State::Broadcasting
     } else if stats.is_none_or(|stats| stats.lite_lag.is_some()) {
+        // The offsets are missing, or the group reads lite topics, whose offsets are not listed.
         State::Unknown
     } else if is_filtered(message, members) == Some(true) {
         State::Filtered
     } else if is_committed(message) {
-        if failed.is_complete && is_filtered(message, members).is_some() {
+        // The offset also passes messages that have failed or were filtered out. The message counts
+        // as consumed only if both can be ruled out.
+        let is_filter_known = is_filtered(message, members).is_some();
+        if failed.is_complete && is_filter_known {
             State::Consumed
         } else {
             State::Committed
         }
     } else if message.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) {
+        // The message is itself a retry.
         State::Retrying
     } else if is_fetched {
         State::InFlight
@@ -236,23 +251,23 @@ fn consumption_state(
 impl AdminClient {
     /// Returns what the first 50 consumer groups of a message's topic have done with the message.
     ///
-    /// `broker` is the name of the broker group that stores the message, and `address` is the
+    /// `broker_name` is the name of the broker group that stores the message, and `address` is the
     /// address of its master. The call fails only if the groups cannot be listed. Any other missing
     /// information makes a state less definite.
     pub async fn message_consumption(
         &self,
-        broker: &str,
+        broker_name: &str,
         address: &str,
         message: &MessageExt,
     ) -> Result<Vec<MessageConsumption>> {
-        let (groups, index_matches) = join(
+        let (groups, index_lookup) = join(
             self.topic_consume_by_who(address, &message.topic),
             self.copies_in(address, &message.topic, message),
         )
         .await;
-        // If a query cannot find the message itself, because it has no unique key or the broker has
-        // no index, then it cannot find the copies either.
-        let is_indexed = index_matches.is_ok_and(|messages| !messages.is_empty());
+        // Looking up the message itself tests the index. If that lookup finds nothing, because the
+        // message has no unique key or the broker has no index, a search would miss the copies too.
+        let is_indexed = index_lookup.is_ok_and(|messages| !messages.is_empty());
 
         let describe_consumption = |group: String| async move {
             let (stats, members) = join(
@@ -264,12 +279,17 @@ impl AdminClient {
             let members = members.ok().flatten();
 
             let mut failed = self
-                .failed_copies(broker, address, &group, message, stats.as_ref())
+                .failed_copies(broker_name, address, &group, message, stats.as_ref())
                 .await;
             failed.is_complete &= is_indexed;
 
-            let (state, copy) =
-                consumption_state(broker, message, members.as_ref(), stats.as_ref(), &failed);
+            let (state, copy) = consumption_state(
+                broker_name,
+                message,
+                members.as_ref(),
+                stats.as_ref(),
+                &failed,
+            );
             MessageConsumption {
                 group,
                 state,
@@ -292,8 +312,8 @@ impl AdminClient {
         let route = self.require_route(&message.topic).await?;
         let host = message.store_host.to_string();
         let mut brokers = Vec::from_iter(route_brokers(&route));
-        // Try the store host first. The others are tried too, because that address is stale after a
-        // failover or a move.
+        // Try the message's store host first. The other brokers are tried too, because the store
+        // host is stale after a failover or after the broker has moved.
         brokers.sort_by_key(|(_, address)| *address != host);
 
         for (broker, address) in &brokers {
@@ -320,11 +340,14 @@ impl AdminClient {
         Ok(copies)
     }
 
-    /// Searches for the retries and dead letters that `group` has made of `message`. `broker` and
-    /// `address` identify the broker that stores the message.
+    /// Searches for the retries and dead letters that `group` has made of `message`. A query that
+    /// fails marks the result as incomplete.
+    ///
+    /// `broker_name` and `address` identify the broker that stores the message. `stats` are the
+    /// group's offsets on that broker, which reveal its retry topics.
     async fn failed_copies(
         &self,
-        broker: &str,
+        broker_name: &str,
         address: &str,
         group: &str,
         message: &MessageExt,
@@ -333,7 +356,8 @@ impl AdminClient {
         let pull_retry_topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
         let dead_letter_topic = format!("{DLQ_GROUP_TOPIC_PREFIX}{group}");
 
-        // A group that uses pop has a retry topic for each of its topics.
+        // A group that uses pop has a retry topic for each of its topics, so collect every retry
+        // topic in which the group has offsets.
         let mut retry_topics: BTreeSet<String> = stats
             .into_iter()
             .flat_map(|stats| stats.offset_table.keys())
@@ -342,35 +366,40 @@ impl AdminClient {
         retry_topics.retain(|topic| topic.starts_with(RETRY_GROUP_TOPIC_PREFIX));
         retry_topics.insert(pull_retry_topic.clone());
 
+        // Retries stay on the message's broker: in a retry topic, or in the schedule topic until
+        // they are due.
         let mut retry_queries = Vec::new();
         for topic in &retry_topics {
             retry_queries.push(self.copies_in(address, topic, message));
         }
-        let (retries, mut scheduled, route) = join3(
+        let (retries, mut scheduled, dead_letter_route) = join3(
             join_all(retry_queries),
             self.copies_in(address, SCHEDULE_TOPIC, message),
             self.topic_route(&dead_letter_topic),
         )
         .await;
 
-        let mut is_complete = route.is_ok();
+        let mut is_complete = dead_letter_route.is_ok();
         if let Ok(copies) = &mut scheduled {
-            // The retries of all groups wait in this topic, so a full page may omit this group's.
+            // The schedule topic holds the retries of all groups. If the query has reached its
+            // limit, this group's copies may be among those that were cut off.
             is_complete &= copies.len() < MAX_COPIES.into();
             copies.retain(|copy| {
                 copy.properties.get(property::REAL_TOPIC) == Some(&pull_retry_topic)
             });
         }
+
         let mut responses: Vec<_> = retries
             .into_iter()
             .chain([scheduled])
-            .map(|response| (broker.to_owned(), response))
+            .map(|response| (broker_name.to_owned(), response))
             .collect();
 
-        // Ordered consumers may send a dead letter to any broker. The message's own broker is always
-        // queried, because a new dead-letter topic may have no route yet.
-        let mut holders = route_brokers(&route.ok().flatten().unwrap_or_default());
-        holders.insert(broker.to_owned(), address.to_owned());
+        // Query every broker of the dead-letter topic, because ordered consumers may send a dead
+        // letter to any of them. Add the message's own broker, because a new dead-letter topic may
+        // have no route yet.
+        let mut holders = route_brokers(&dead_letter_route.ok().flatten().unwrap_or_default());
+        holders.insert(broker_name.to_owned(), address.to_owned());
         let short_timeout_client = self.clone().with_timeout(DEAD_LETTER_TIMEOUT);
         let mut dead_letter_queries = Vec::new();
         for holder_address in holders.values() {

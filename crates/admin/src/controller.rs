@@ -92,8 +92,10 @@ impl AdminClient {
         self.json(broker, request).await
     }
 
-    /// Returns a name server that has just reached the controller's leader. A change is sent to
-    /// that server only, and not hedged, because a stalled server would forward it when it resumes.
+    /// Returns the address of a name server that has just reached the controller's leader.
+    ///
+    /// The caller sends its change to that server only. A change must not be hedged, because a
+    /// stalled server would still forward its copy of the request when it resumes.
     async fn find_controller(&self, group: &str) -> Result<String> {
         let request = sync_state_request(&[group.to_owned()]);
         match self.read_controller(request).await {
@@ -120,7 +122,8 @@ impl AdminClient {
             .await
     }
 
-    /// Sends a request to `address`, and then to the leader if the response names one.
+    /// Sends a request to `address`. If that server is not the controller's leader but names the
+    /// leader, the request is repeated there. An error code in the final response is an error.
     async fn call_leader(
         &self,
         address: &str,
@@ -134,6 +137,7 @@ impl AdminClient {
             }) = response.header()
         {
             match self.invoke(&leader, request.clone()).await {
+                // The leader's address may be unreachable from here, so keep the first response.
                 Err(AdminError::Invoke(InvokeError::Connect(..))) => {}
                 other => response = other?,
             }

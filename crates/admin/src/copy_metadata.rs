@@ -70,6 +70,8 @@ impl AdminClient {
             .subscription_groups(from)
             .await?
             .subscription_group_table;
+
+        // The request expects attributes as changes, so express each one as an addition.
         let configs = groups.iter().filter_map(|name| {
             let mut group = source.remove(name)?;
             group.attributes = attribute_patch(&BTreeMap::new(), &group.attributes);

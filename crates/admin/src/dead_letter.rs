@@ -23,7 +23,8 @@ impl AdminClient {
         Ok(DeadLetterSummary::of(&try_join_all(stats).await?))
     }
 
-    /// Resends a copy of a dead letter or a retry, as the producer group `producer`.
+    /// Resends a copy of a dead letter or a retry, as the producer group `producer`. Returns the
+    /// queue that the copy was sent to, and the broker's result.
     ///
     /// The copy goes to the retry topic of `only_group`. If that is `None`, it goes to the original
     /// topic, where every group receives it. The dead letter itself is not deleted.
@@ -48,6 +49,7 @@ impl AdminClient {
             None => origin.clone(),
         };
 
+        // Choose the queue by the message's offset, which spreads resent messages over the queues.
         let queues = publish_queues(&self.require_route(&target).await?, &target);
         let queue_index = usize::try_from(message.queue_offset).unwrap_or(0) % queues.len().max(1);
         let (queue, address) = queues
@@ -58,7 +60,8 @@ impl AdminClient {
         let body = message
             .content(MAX_CONTENT)
             .map_err(|_| AdminError::NotResendable("its body cannot be decompressed"))?;
-        let properties = resend_properties(message, only_group.and(Some(origin)));
+        let origin_for_retry_topic = only_group.and(Some(origin.as_str()));
+        let properties = resend_properties(message, origin_for_retry_topic);
         let send_result = send_to(self, producer, queue, address, &properties, &body).await?;
         Ok((queue.clone(), send_result))
     }
@@ -66,9 +69,12 @@ impl AdminClient {
 
 /// Encodes the properties for a resent copy of `message`.
 ///
-/// Properties that a producer or consumer set are kept. Those that the broker added to the failed
-/// message are dropped, because they would delay the copy or carry over its failure count. `origin`
-/// is the original topic, which consumers need if the copy is delivered from a retry topic.
+/// Properties that a producer or consumer set are kept. The properties that the broker added to the
+/// failed message are dropped, because they would delay the copy or carry over its failure count.
+/// `WAIT` is always set, so that the broker responds only once the copy is stored.
+///
+/// `origin` is the original topic. It is given only for a copy that goes to a retry topic, whose
+/// consumers need it to restore the message's topic.
 fn resend_properties(message: &MessageExt, origin: Option<&str>) -> Vec<u8> {
     const RETRY_PROPERTIES: [&str; 9] = [
         property::RETRY_TOPIC,

@@ -119,8 +119,9 @@ impl ConsumerGroupSnapshot {
     /// Queries the members, samples the tags of the newest messages, and diagnoses the group.
     /// Returns `None` if no broker has the group.
     ///
-    /// `running_info` is called with a broker address and a client id, and `newest_tags` with a
-    /// broker address and a queue. Both may answer from a cache.
+    /// `running_info` fetches the report of a member, given a broker address and a client id.
+    /// `newest_tags` fetches the tags of the newest messages, given a broker address and a queue.
+    /// Both may answer from a cache, and yield `None` on failure.
     pub async fn describe<R, T>(
         mut self,
         running_info: impl Fn(String, String) -> R,
@@ -156,7 +157,7 @@ impl ConsumerGroupSnapshot {
             .unzip();
         let (mut reports, tags) = join(report_requests, join_all(tag_requests)).await;
 
-        // The members that were not queried have no report.
+        // Members beyond `MAX_QUERIED_CONSUMERS` were not queried, so they get no report.
         reports.resize(clients.len(), None);
         let members = clients
             .values()
@@ -240,6 +241,9 @@ impl ConsumerGroupSnapshot {
     }
 
     /// Diagnoses the group from the reports of its brokers and members, and builds its description.
+    ///
+    /// `report_by_client` has an entry for every connected member, which is `None` if the member
+    /// gave no report. `tags_by_topic` has the tags of the newest messages.
     fn into_description(
         self,
         members: Vec<ConnectedConsumerRow>,
@@ -250,8 +254,11 @@ impl ConsumerGroupSnapshot {
         let now_ms = now_ms();
         let rates = self.history.trend();
         let lite = self.lite_lag();
+
+        // The brokers agree on the message model and the consume type, so any of them can supply
+        // both.
         let first_connection = self.connections_by_broker.values().flatten().next();
-        let has_response = !self.connections_by_broker.is_empty();
+        let are_members_known = !self.connections_by_broker.is_empty();
 
         let consume_disabled_brokers: Vec<String> = self
             .config_by_broker
@@ -264,7 +271,7 @@ impl ConsumerGroupSnapshot {
             trend: rates,
             dead_letters: self.dead_letters.unwrap_or_default(),
             model: first_connection.map(|connection| connection.message_model),
-            running_info_by_client: has_response.then_some(report_by_client),
+            running_info_by_client: are_members_known.then_some(report_by_client),
             consume_disabled_brokers: &consume_disabled_brokers,
             unresponsive_brokers: &self.unresponsive_brokers.unreachable(),
             queues: &self.queue_progress,
@@ -272,6 +279,8 @@ impl ConsumerGroupSnapshot {
             newest_tags_by_topic: tags_by_topic,
         });
 
+        // More samples help only if they can reveal the pace. That needs connected members, offsets
+        // that brokers list (which excludes lite topics), and a response from every broker.
         let can_measure_pace = !report_by_client.is_empty()
             && lite.is_none()
             && self.unresponsive_brokers.silent.is_empty();
@@ -281,7 +290,7 @@ impl ConsumerGroupSnapshot {
 
         ConsumerGroupDescription {
             findings,
-            members: has_response.then_some(members),
+            members: are_members_known.then_some(members),
             reports_missing: report_by_client.values().any(Option::is_none),
             needs_more_samples,
             rates,
@@ -316,8 +325,11 @@ impl ConsumerGroupSnapshot {
 }
 
 impl AdminClient {
-    /// Describes a consumer group, or returns `None` if no broker has it. Each call adds a sample
-    /// to `history`, which must belong to this group. A broker that fails is listed in the result.
+    /// Describes a consumer group, or returns `None` if no broker has it. A broker that fails is
+    /// listed in the result, and does not fail the call.
+    ///
+    /// If all brokers report their offsets, the call adds a sample to `history`, which must belong
+    /// to this group.
     pub async fn describe_group(
         &self,
         group: &str,
@@ -343,9 +355,10 @@ impl AdminClient {
         for (broker, (progress, members, config)) in
             snapshot.master_address_by_broker.keys().zip(responses)
         {
-            // A rejected request for the settings is not a failure, because an ACL may allow
-            // reading the progress but not the settings.
-            if progress.is_ok() && config.as_ref().is_err_and(|error| error.code().is_none()) {
+            // The settings count as missing only if the broker did not respond. A refusal is
+            // normal, because an ACL may allow reading the progress but not the settings.
+            let is_config_unanswered = config.as_ref().is_err_and(|error| error.code().is_none());
+            if progress.is_ok() && is_config_unanswered {
                 snapshot.unresponsive_brokers.add(broker, false);
             }
 
@@ -354,9 +367,10 @@ impl AdminClient {
                     snapshot.queue_progress.extend(progress.rows());
                     snapshot.stats.push(progress.stats);
                 }
-                Err(error) => snapshot
-                    .unresponsive_brokers
-                    .add(broker, error.code().is_some()),
+                Err(error) => {
+                    let is_refused = error.code().is_some();
+                    snapshot.unresponsive_brokers.add(broker, is_refused);
+                }
             }
 
             if let Ok(members) = members {
@@ -376,12 +390,12 @@ impl AdminClient {
         }
 
         let description = snapshot.describe(
-            |broker, client| async move {
-                self.consumer_running_info(&broker, group, &client, false)
+            |address, client_id| async move {
+                self.consumer_running_info(&address, group, &client_id, false)
                     .await
                     .ok()
             },
-            |broker, queue| async move { self.newest_tags(&broker, &queue).await.ok() },
+            |address, queue| async move { self.newest_tags(&address, &queue).await.ok() },
         );
         Ok(description.await)
     }

@@ -10,8 +10,8 @@ use serde::Serialize;
 use crate::progress::QueueProgressRow;
 use crate::trend::{ConsumerGroupTrend, ConsumerPace, DeadLetterSummary, MIN_PACE_WINDOW};
 
-/// A consumer is reported if it has had work to do, but has been idle for this long (upstream:
-/// `ConsumerRunningInfo.analyzeProcessQueue`).
+/// How long a consumer with pending work may be idle before it is reported, in milliseconds
+/// (upstream: `ConsumerRunningInfo.analyzeProcessQueue`).
 const IDLE_MS: i64 = 60_000;
 /// The maximum number of names that a finding lists.
 const MAX_NAMED: usize = 6;
@@ -162,6 +162,7 @@ pub(crate) fn findings(evidence: &ConsumerDiagnosisInput<'_>) -> Vec<ConsumerDia
         findings.push(finding("brokerSilent", Problem, SILENT, [brokers]));
     }
 
+    // If no broker has responded, the members are unknown and nothing more can be diagnosed.
     let Some(members) = evidence.running_info_by_client else {
         return findings;
     };
@@ -179,12 +180,15 @@ pub(crate) fn findings(evidence: &ConsumerDiagnosisInput<'_>) -> Vec<ConsumerDia
         findings.extend(check_tags(evidence, subscription));
     }
 
-    // These checks come last, because they omit what an earlier finding already explains.
+    // The pace and the failures are checked last, because these checks omit what an earlier finding
+    // already explains. The pace comes from the offsets on the brokers, which broadcasting members
+    // do not commit.
     if !members.is_empty() && evidence.model != Some(MessageModel::Broadcasting) {
         check_pace(evidence, &mut findings);
     }
     check_failures(evidence, &mut findings);
 
+    // `false` sorts first, so the problems come before the notes.
     findings.sort_by_key(|finding| finding.level != Problem);
     findings
 }
@@ -204,6 +208,7 @@ fn check_tags(
         return None;
     }
 
+    // An empty string stands for a message without a tag, which is shown as a dash.
     let distinct_tags: BTreeSet<String> = newest_tags
         .iter()
         .map(|tag| if tag.is_empty() { "–" } else { tag }.to_owned())
@@ -233,12 +238,14 @@ pub(crate) fn longest_wait_ms(queues: &[QueueProgressRow]) -> Option<i64> {
     (Duration::from_millis(longest.unsigned_abs()) > MIN_PACE_WINDOW).then_some(longest)
 }
 
+/// Whether a retry is waiting, or the group has consumed a retry that was stored recently.
 pub(crate) fn has_recent_retries(queues: &[QueueProgressRow], now_ms: i64) -> bool {
     let is_recent = |time_ms: i64| now_ms - time_ms < IDLE_MS;
     let mut retries = queues.iter().filter(|row| is_retry(row));
     retries.any(|row| row.lag > 0 || row.last_consumed_ms.is_some_and(is_recent))
 }
 
+/// Formats a rate, with one decimal place if it is below 100.
 fn rate_text(per_second: Option<f64>) -> String {
     let rate = per_second.unwrap_or(0.0);
     format!("{rate:.*}", usize::from(rate < 100.0))
@@ -246,12 +253,15 @@ fn rate_text(per_second: Option<f64>) -> String {
 
 /// Reports whether the connected members keep up. This check uses only the offsets, so it also
 /// works for members that give no report.
+///
+/// A group that is slow or catching up is always reported. Any other lag is reported only if
+/// `findings` does not yet have a problem that explains it.
 fn check_pace(evidence: &ConsumerDiagnosisInput<'_>, findings: &mut Vec<ConsumerDiagnosisFinding>) {
     use ConsumerDiagnosisSeverity::{Note, Problem};
 
     let trend = evidence.trend;
     let rates = [trend.consumed_per_second, trend.produced_per_second].map(rate_text);
-    let is_explained = findings.iter().any(|finding| finding.level == Problem);
+    let has_earlier_problem = findings.iter().any(|finding| finding.level == Problem);
     let wait_seconds = longest_wait_ms(evidence.queues).map(|ms| (ms / 1000).to_string());
 
     match (trend.pace, wait_seconds) {
@@ -259,23 +269,30 @@ fn check_pace(evidence: &ConsumerDiagnosisInput<'_>, findings: &mut Vec<Consumer
         (ConsumerPace::CatchingUp, _) => {
             findings.push(finding("catchingUp", Note, CATCHING_UP, rates));
         }
-        _ if is_explained => {}
+        _ if has_earlier_problem => {}
         (ConsumerPace::Stalled, _) => findings.push(finding("stalled", Problem, STALLED, [])),
         (ConsumerPace::Unknown, Some(wait_seconds)) => {
             findings.push(finding("behind", Note, BEHIND, [wait_seconds]));
         }
         (ConsumerPace::Unknown | ConsumerPace::KeepingUp, _) => {
+            // The group as a whole is not behind, but one unacknowledged message can still hold
+            // back the offset of a queue.
             let is_held = |row: &&QueueProgressRow| {
                 row.moved == Some(false) && row.lag_ms.is_some_and(|ms| ms > IDLE_MS)
             };
-            let held: Vec<String> = evidence
+            let held_queues: Vec<String> = evidence
                 .queues
                 .iter()
                 .filter(is_held)
                 .map(|row| queue_label(&row.queue))
                 .collect();
-            if !held.is_empty() {
-                findings.push(finding("offsetHeld", Note, HELD, [abbreviated_list(held)]));
+            if !held_queues.is_empty() {
+                findings.push(finding(
+                    "offsetHeld",
+                    Note,
+                    HELD,
+                    [abbreviated_list(held_queues)],
+                ));
             }
         }
     }
@@ -288,6 +305,7 @@ fn check_failures(
 ) {
     use ConsumerDiagnosisSeverity::{Note, Problem};
 
+    // Skip the group's retry rate if an earlier finding already names a failing member.
     if evidence.trend.retries_often && findings.iter().all(|earlier| earlier.reason != "failing") {
         let rate = rate_text(evidence.trend.retried_per_second);
         findings.push(finding("failing", Problem, RETRIES_OFTEN, [rate]));
@@ -316,25 +334,30 @@ fn different_subscriptions(
     members: &BTreeMap<String, Option<ConsumerRunningInfo>>,
 ) -> Option<ConsumerDiagnosisFinding> {
     // For each topic, count the members that use each expression.
-    let mut topics: BTreeMap<&str, BTreeMap<&str, usize>> = BTreeMap::new();
+    let mut counts_by_topic: BTreeMap<&str, BTreeMap<&str, usize>> = BTreeMap::new();
     let reports: Vec<&ConsumerRunningInfo> = members.values().flatten().collect();
     for subscription in reports.iter().flat_map(|info| &info.subscription_set) {
-        *topics
+        *counts_by_topic
             .entry(&subscription.topic)
             .or_default()
             .entry(&subscription.sub_string)
             .or_default() += 1;
     }
 
-    let (topic, expressions) = topics.into_iter().find(|(topic, expressions)| {
-        // A member that does not subscribe to the topic at all is a difference, too.
-        !topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)
-            && expressions.values().max() != Some(&reports.len())
-    })?;
+    // The members agree on a topic if one expression is used by all of them. A member that does
+    // not subscribe to the topic at all is therefore a difference, too.
+    let (topic, count_by_expression) =
+        counts_by_topic
+            .into_iter()
+            .find(|(topic, count_by_expression)| {
+                let is_unanimous = count_by_expression.values().max() == Some(&reports.len());
+                !topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) && !is_unanimous
+            })?;
 
-    let unsubscribed_count = reports.len() - expressions.values().sum::<usize>();
+    // List each expression with its number of members. A dash stands for no subscription.
+    let unsubscribed_count = reports.len() - count_by_expression.values().sum::<usize>();
     let unsubscribed_text = (unsubscribed_count > 0).then(|| format!("– ({unsubscribed_count})"));
-    let texts = expressions
+    let texts = count_by_expression
         .iter()
         .map(|(expression, count)| format!("{expression} ({count})"));
     let values = [
@@ -349,8 +372,8 @@ fn different_subscriptions(
     ))
 }
 
-/// Reports queues without a member, and members without a queue. This is possible only if every
-/// member has given a report.
+/// Reports queues without a member, and members without a queue. Nothing is reported unless every
+/// member has given a report, because a member without one may read any queue.
 fn check_queue_assignment(
     evidence: &ConsumerDiagnosisInput<'_>,
     members: &BTreeMap<String, Option<ConsumerRunningInfo>>,
@@ -360,7 +383,9 @@ fn check_queue_assignment(
         return Vec::new();
     };
 
-    // A member that is given its queues with `assign()` reports neither them nor a subscription.
+    // The check applies only if the members divide the queues among themselves. Broadcasting
+    // members do not. Neither does a member that chooses its queues with `assign()`, which is
+    // recognized by its lack of subscriptions.
     let uses_assign = |info: &&ConsumerRunningInfo| info.subscription_set.is_empty();
     if evidence.model == Some(MessageModel::Broadcasting) || reports.iter().any(uses_assign) {
         return Vec::new();
@@ -393,12 +418,13 @@ fn check_queue_assignment(
         ));
     }
 
+    // A member is idle if it has no queue except those of retry topics. If all members are idle,
+    // the cause is not a surplus of members, so that case is not reported.
     let reads_only_retries = |info: &ConsumerRunningInfo| {
         queues_of(info)
             .iter()
             .all(|queue| queue.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX))
     };
-
     let idle_members: Vec<String> = members
         .iter()
         .filter(|(_, info)| info.as_ref().is_some_and(reads_only_retries))
@@ -422,26 +448,29 @@ struct StuckQueues<'a> {
     /// The member consumes in order, but does not hold the queue's lock.
     unlocked: Vec<(&'a MessageQueue, i64)>,
     /// The member consumes in order, and keeps failing on the same message.
-    failing: Vec<(&'a MessageQueue, i64)>,
+    repeating: Vec<(&'a MessageQueue, i64)>,
     /// The member consumes concurrently, and fails on messages of the queue's topic.
-    failed: Vec<(&'a MessageQueue, i64)>,
+    failing: Vec<(&'a MessageQueue, i64)>,
     /// The member has fetched messages, but finishes none of them.
     blocked: Vec<(&'a MessageQueue, i64)>,
     /// Messages are waiting, but the member does not pull them.
     paused: Vec<(&'a MessageQueue, i64)>,
 }
 
-/// Finds the queues in which a push consumer makes no progress.
+/// Finds the queues in which a push consumer makes no progress, from the consumer's own report
+/// `info`. Each queue is listed under the first cause that applies.
 fn stuck_queues<'a>(
     evidence: &ConsumerDiagnosisInput<'_>,
     info: &'a ConsumerRunningInfo,
     is_orderly: bool,
 ) -> StuckQueues<'a> {
-    let since = |time_ms: i64| evidence.now_ms - time_ms;
+    let ms_since = |time_ms: i64| evidence.now_ms - time_ms;
     let mut stuck = StuckQueues::default();
+
     for (queue, state) in info.mq_table.iter() {
         let progress = evidence.queues.iter().find(|row| row.queue == *queue);
-        let (lag, moved) = progress.map_or((0, None), |row| (row.lag, row.moved));
+        let has_lag = progress.is_some_and(|row| row.lag > 0);
+        let is_offset_stuck = progress.is_some_and(|row| row.moved == Some(false));
         let has_failures = info
             .status_table
             .get(&queue.topic)
@@ -450,20 +479,25 @@ fn stuck_queues<'a>(
         if is_orderly && !state.locked {
             stuck
                 .unlocked
-                .push((queue, since(state.last_lock_timestamp)));
-        } else if is_orderly && has_failures && lag > 0 && moved == Some(false) {
-            stuck.failing.push((queue, 0));
-        } else if state.cached_msg_count > 0 && since(state.last_consume_timestamp) > IDLE_MS {
+                .push((queue, ms_since(state.last_lock_timestamp)));
+        } else if is_orderly && has_failures && has_lag && is_offset_stuck {
+            // An ordered consumer retries a failed message in place, so the offset stays there.
+            stuck.repeating.push((queue, 0));
+        } else if state.cached_msg_count > 0 && ms_since(state.last_consume_timestamp) > IDLE_MS {
+            // The member has fetched messages, but finishes none of them.
             stuck
                 .blocked
-                .push((queue, since(state.last_consume_timestamp)));
-        } else if lag > 0
+                .push((queue, ms_since(state.last_consume_timestamp)));
+        } else if has_lag
             && state.cached_msg_count == 0
-            && since(state.last_pull_timestamp) > IDLE_MS
+            && ms_since(state.last_pull_timestamp) > IDLE_MS
         {
-            stuck.paused.push((queue, since(state.last_pull_timestamp)));
+            // Messages are waiting on the broker, but the member does not pull them.
+            stuck
+                .paused
+                .push((queue, ms_since(state.last_pull_timestamp)));
         } else if !is_orderly && has_failures {
-            stuck.failed.push((queue, 0));
+            stuck.failing.push((queue, 0));
         }
     }
     stuck
@@ -477,7 +511,8 @@ fn check_member(
     findings: &mut Vec<ConsumerDiagnosisFinding>,
 ) {
     let property = |name: &str| info.properties.get(name).map(String::as_str);
-    if property("PROP_CONSUME_TYPE") != Some("CONSUME_PASSIVELY") {
+    let is_push_consumer = property("PROP_CONSUME_TYPE") == Some("CONSUME_PASSIVELY");
+    if !is_push_consumer {
         return;
     }
 
@@ -485,17 +520,20 @@ fn check_member(
     let stuck = stuck_queues(evidence, info, is_orderly);
     let cases = [
         ("locked", UNLOCKED, stuck.unlocked),
-        ("retryingTheSame", FAILING, stuck.failing),
-        ("failing", FAILED, stuck.failed),
+        ("retryingTheSame", FAILING, stuck.repeating),
+        ("failing", FAILED, stuck.failing),
         ("blocked", BLOCKED, stuck.blocked),
         ("paused", PAUSED, stuck.paused),
     ];
+
+    // Each cause that affects at least one queue yields one finding.
     for (reason, text, queues) in cases {
         let Some(longest_ms) = queues.iter().map(|(_, ms)| *ms).max() else {
             continue;
         };
 
-        // Only some of the texts have a third placeholder, for the duration.
+        // Every text names the member and its queues. Some texts have a third placeholder, for the
+        // duration in seconds.
         let mut values = vec![
             client.to_owned(),
             abbreviated_list(queues.iter().map(|(queue, _)| queue_label(queue))),
@@ -504,12 +542,13 @@ fn check_member(
             values.push((longest_ms / 1000).to_string());
         }
 
-        // A member with a backlog may leave a queue alone while it works on the others.
-        let is_busy = matches!(
+        // A member with a backlog may leave a queue alone while it works on the others, so a
+        // blocked queue is then only a note.
+        let has_backlog = matches!(
             evidence.trend.pace,
             ConsumerPace::Slow | ConsumerPace::CatchingUp
         );
-        let level = if text == BLOCKED && is_busy {
+        let level = if text == BLOCKED && has_backlog {
             ConsumerDiagnosisSeverity::Note
         } else {
             ConsumerDiagnosisSeverity::Problem

@@ -107,7 +107,8 @@ impl AdminClient {
         broker: &str,
         known_version: Option<DataVersion>,
     ) -> Result<Option<SubscriptionGroupWrapper>> {
-        // Each page has a part of the forbidden table. Start over if the version changes.
+        // Each page also has a part of the table of forbidden topics, which is collected here. If
+        // the version changes, the paging starts over, so the parts collected so far are discarded.
         let mut forbidden_version = DataVersion::default();
         let mut forbidden_table = BTreeMap::new();
         let split_page = |page: SubscriptionGroupWrapper| {

@@ -56,7 +56,7 @@ pub use self::names::*;
 pub use self::offset::{OffsetResetPreviewRow, OffsetResetTarget, QueueOffsetResetResult};
 pub use self::produce::{SendResult, publish_queues, send_to, unique_id};
 pub use self::progress::{BrokerConsumeProgress, ConsumerGroupSummary, QueueProgressRow};
-pub use self::roles::{ReplicaRoleInfo, apply_dledger_status, combine};
+pub use self::roles::{ReplicaRoleInfo, apply_dledger_status, master_slave_roles};
 pub use self::runtime_info::{BrokerRuntimeInfo, DailyMessageCounts};
 pub use self::search::{
     MessageSearchCriteria, MessageSearchEndReason, MessageSearchLimits, MessageSearchResults,

@@ -28,8 +28,8 @@ pub struct LiteTopicLagSummary {
 }
 
 impl LiteTopicLagSummary {
-    /// Sums up the brokers' statistics. Returns `None` if no broker reports a lag in lite topics,
-    /// which Apache's brokers never do.
+    /// Sums up the brokers' statistics. Returns `None` if no broker reports a lag in lite topics.
+    /// That is always the case with Apache's brokers.
     pub(crate) fn of(parent: &str, brokers: &[ConsumeStats]) -> Option<Self> {
         let rows = brokers.iter().flat_map(|stats| &stats.lite_lag_top_k);
         Some(Self {
@@ -90,23 +90,24 @@ impl AdminClient {
         queues: &'a [(MessageQueue, String)],
         lite_topic: &str,
     ) -> Result<Option<&'a (MessageQueue, String)>> {
-        let Some((first, _)) = queues.first() else {
+        let Some((first_queue, _)) = queues.first() else {
             return Ok(None);
         };
 
-        let (queue_counts, failure) = self
+        let (queue_counts, master_error) = self
             .collect_order_queues(queues, |topic| lite::is_parent(&topic.attributes))
             .await?;
         let Some(queue_counts) = queue_counts else {
-            return Err(AdminError::NotLiteParent(first.topic.clone()));
+            return Err(AdminError::NotLiteParent(first_queue.topic.clone()));
         };
 
-        // Apache's masters do not report the queues of another master that has not responded.
-        let is_complete = queues
+        // The owner can be computed only from the queue counts of all brokers. A count can be
+        // missing if a master has failed, because Apache's masters report only their own queues.
+        let has_all_counts = queues
             .iter()
             .all(|(queue, _)| queue_counts.queues_of(&queue.broker_name) > 0);
-        if !is_complete {
-            return match failure {
+        if !has_all_counts {
+            return match master_error {
                 Some(error) => Err(error),
                 None => Ok(None),
             };

@@ -188,31 +188,35 @@ fn messages(address: &str, response: &RemotingCommand) -> Result<Vec<MessageExt>
 /// Returns whether a group has consumed a message, as the name of a `TrackType` (upstream:
 /// `DefaultMQAdminExtImpl.messageTrackDetail`).
 ///
-/// `brokers` has the name of the broker group that stores the message. `members` and `stats` are
-/// the consumer group's connections and offsets, as the brokers report them.
+/// `broker_names` are the broker groups that may store the message, normally just one. `members`
+/// and `stats` are the consumer group's connections and offsets, as the brokers report them.
 pub fn track_type(
     message: &MessageExt,
-    brokers: &[&str],
+    broker_names: &[&str],
     members: &ConsumerConnection,
     stats: &ConsumeStats,
 ) -> &'static str {
     if members.consume_type == ConsumeType::ConsumeActively {
         return "PULL";
     }
+
+    // Broadcasting members store their offsets themselves, so the brokers report none.
     if stats.offset_table.is_empty() {
         return "CONSUME_BROADCASTING";
     }
 
-    let is_consumed = stats.offset_table.iter().any(|(queue, offsets)| {
+    let is_committed = stats.offset_table.iter().any(|(queue, offsets)| {
         queue.topic == message.topic
             && queue.queue_id == message.queue_id
-            && brokers.contains(&queue.broker_name.as_str())
+            && broker_names.contains(&queue.broker_name.as_str())
             && offsets.consumer_offset > message.queue_offset
     });
-    if !is_consumed {
+    if !is_committed {
         return "NOT_CONSUME_YET";
     }
 
+    // The offset also passes messages that were filtered out, so check the tag. A missing tag is
+    // compared as the text "null".
     let tag = message
         .properties
         .get("TAGS")
@@ -269,8 +273,8 @@ impl AdminClient {
         Ok(messages(broker, &response)?.into_iter().next())
     }
 
-    /// Returns the newest messages that match the query. The broker compares only hashes, so false
-    /// matches are removed here.
+    /// Returns the newest messages that match the query. The broker compares only the hashes of
+    /// keys, so messages that match by a hash collision are removed here.
     pub async fn query_message(
         &self,
         broker: &str,
@@ -362,6 +366,8 @@ impl AdminClient {
             )
             .await?;
 
+        // The three codes after `SUCCESS` mean that there is no message at this offset. They are
+        // not errors here, and their header still has the next offset.
         match response.code {
             response_code::SUCCESS
             | response_code::PULL_NOT_FOUND

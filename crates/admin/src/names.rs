@@ -26,8 +26,8 @@ pub fn client_address(reported: &str) -> &str {
 /// Returns the addresses of the masters, by broker name.
 ///
 /// For a group without a master, the address of another replica is returned. That replica responds
-/// to requests, but rejects most changes. [`require_masters`] guards the changes that it would
-/// accept.
+/// to reads and rejects most changes. Before a change that a slave would accept, call
+/// [`require_masters`].
 pub fn masters(brokers: &BTreeMap<String, BrokerData>) -> BTreeMap<String, String> {
     brokers
         .iter()

@@ -104,6 +104,7 @@ impl AdminClient {
         target: OffsetResetTarget,
         force: bool,
     ) -> BTreeMap<String, Result<Vec<QueueOffsetResetResult>>> {
+        // The request encodes the start of a queue as the time 0, and its end as −1.
         let timestamp = match target {
             OffsetResetTarget::Start => 0,
             OffsetResetTarget::End => -1,
@@ -121,7 +122,7 @@ impl AdminClient {
                 .reset_offset(&address, group, topic, timestamp, force)
                 .await
             {
-                // Older brokers reset only groups that are online.
+                // Older brokers reset only groups that are online, so commit the offsets from here.
                 Err(error) if error.code() == Some(response_code::CONSUMER_NOT_ONLINE) => {
                     self.reset_offline(&address, group, topic, target, force)
                         .await
@@ -133,7 +134,8 @@ impl AdminClient {
         outcomes
     }
 
-    /// Resets a group that has no members by committing the target offset for each queue.
+    /// Resets a group that has no members by committing the target offset for each queue. Without
+    /// `force`, an offset that would move forwards is left unchanged.
     async fn reset_offline(
         &self,
         broker: &str,
@@ -142,25 +144,26 @@ impl AdminClient {
         target: OffsetResetTarget,
         force: bool,
     ) -> Result<Vec<QueueOffsetResetResult>> {
-        let mut queues = self
+        let mut offsets_by_queue = self
             .consume_stats(broker, group, None)
             .await?
             .offset_table
             .0;
-        queues.retain(|queue, _| queue.topic == topic);
-        if queues.is_empty() {
-            // The group has no offsets for this topic yet.
+        offsets_by_queue.retain(|queue, _| queue.topic == topic);
+        if offsets_by_queue.is_empty() {
+            // The group has no offsets for this topic yet, so treat it as being at the start of
+            // each queue.
             for (queue, range) in self.topic_stats(broker, topic).await?.offset_table.0 {
-                let offsets = queues.entry(queue).or_default();
+                let offsets = offsets_by_queue.entry(queue).or_default();
                 offsets.broker_offset = range.max_offset;
                 offsets.consumer_offset = range.min_offset;
             }
         }
 
         let mut results = Vec::new();
-        for (queue, before) in queues {
+        for (queue, old_offsets) in offsets_by_queue {
             let target_offset = self.target_offset(broker, &queue, target).await?;
-            let mut offset = before.consumer_offset;
+            let mut offset = old_offsets.consumer_offset;
             if force || target_offset <= offset {
                 offset = target_offset;
                 self.update_consumer_offset(broker, group, topic, queue.queue_id, offset)
@@ -169,7 +172,7 @@ impl AdminClient {
             results.push(QueueOffsetResetResult {
                 queue,
                 new_consumer_offset: offset,
-                offline_old_and_target_offsets: Some((before, target_offset)),
+                offline_old_and_target_offsets: Some((old_offsets, target_offset)),
             });
         }
         Ok(results)
@@ -341,8 +344,8 @@ impl AdminClient {
             queue_id: None,
         };
         let mut request = request(request_code::INVOKE_BROKER_TO_RESET_OFFSET, &header);
-        // The broker writes JSON objects as map keys only for clients whose language can parse
-        // them.
+        // The response is a JSON map whose keys are objects. The broker writes that form only for
+        // clients whose language can parse it, so claim to be a Java client.
         request.language = LanguageCode::Java;
         Ok(self
             .json::<ResetOffsetBody>(broker, request)

@@ -29,7 +29,7 @@ pub(super) struct MetadataPageAssembler<T> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MetadataPagingStep {
     /// Read the page that begins with this row.
-    From(usize),
+    ReadFrom(usize),
     /// The table is complete.
     Done,
     /// Give up, because the table changes faster than it can be read.
@@ -55,12 +55,13 @@ impl<T> MetadataPageAssembler<T> {
         self.version.as_ref()
     }
 
-    /// Adds a page.
+    /// Adds a page, and returns what the caller must do next.
     pub(super) fn add(&mut self, page: MetadataTablePage<T>) -> MetadataPagingStep {
         let is_whole_table = page.total_row_count.is_none();
         let is_empty_page = page.rows.is_empty();
 
-        // If the table has changed, the earlier pages are stale.
+        // If the table has changed, the earlier pages are stale, and the read must start over. A
+        // page that is the whole table simply replaces them.
         if self.version.is_some_and(|version| version != page.version) {
             self.version = None;
             self.rows.clear();
@@ -69,7 +70,7 @@ impl<T> MetadataPageAssembler<T> {
                 return if self.restart_count > MAX_RESTARTS {
                     MetadataPagingStep::GiveUp
                 } else {
-                    MetadataPagingStep::From(0)
+                    MetadataPagingStep::ReadFrom(0)
                 };
             }
         }
@@ -79,10 +80,12 @@ impl<T> MetadataPageAssembler<T> {
         let has_all_rows = page
             .total_row_count
             .is_some_and(|total| self.rows.len() >= total);
+
+        // An empty page also ends the read, in case the reported total is never reached.
         if is_whole_table || is_empty_page || has_all_rows {
             return MetadataPagingStep::Done;
         }
-        MetadataPagingStep::From(self.rows.len())
+        MetadataPagingStep::ReadFrom(self.rows.len())
     }
 
     /// The rows so far.
@@ -121,16 +124,16 @@ mod tests {
         let mut pages = MetadataPageAssembler::default();
         assert_eq!(
             pages.add(page(1, &["a", "b"], Some(3))),
-            MetadataPagingStep::From(2)
+            MetadataPagingStep::ReadFrom(2)
         );
         assert_eq!(
             pages.add(page(2, &["c"], Some(3))),
-            MetadataPagingStep::From(0)
+            MetadataPagingStep::ReadFrom(0)
         );
         assert_eq!(pages.version(), None);
         assert_eq!(
             pages.add(page(2, &["a", "c"], Some(3))),
-            MetadataPagingStep::From(2)
+            MetadataPagingStep::ReadFrom(2)
         );
         assert_eq!(
             pages.add(page(2, &["d"], Some(3))),
@@ -147,7 +150,7 @@ mod tests {
         let mut pages = MetadataPageAssembler::default();
         assert_eq!(
             pages.add(page(1, &["a"], Some(3))),
-            MetadataPagingStep::From(1)
+            MetadataPagingStep::ReadFrom(1)
         );
         assert_eq!(pages.add(page(1, &[], Some(3))), MetadataPagingStep::Done);
         let mut pages = MetadataPageAssembler::default();
@@ -155,7 +158,7 @@ mod tests {
         let end = loop {
             version += 1;
             match pages.add(page(version, &["a"], Some(2))) {
-                MetadataPagingStep::From(_) => assert!(version < 100),
+                MetadataPagingStep::ReadFrom(_) => assert!(version < 100),
                 end => break end,
             }
         };

@@ -70,6 +70,8 @@ pub async fn send_to(
         .invoke(address, request, SEND_TIMEOUT)
         .await?;
 
+    // With the three codes after `SUCCESS`, the message is stored but not as durable as configured.
+    // They are statuses, not errors.
     let status = match response.code {
         response_code::SUCCESS => SEND_OK,
         response_code::FLUSH_DISK_TIMEOUT
@@ -101,9 +103,11 @@ pub fn unique_id(counter: u64) -> String {
     )
 }
 
-/// The writable queues of brokers with a master, as other clients compute them.
+/// Returns the writable queues of the brokers that have a master, as other clients compute them.
+/// Each queue comes with its master's address, and the queues of one master are adjacent.
 pub fn publish_queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue, String)> {
-    // The template topic has more queues than a topic created from it.
+    // For a topic that does not exist yet, `route` is that of the template topic. The first message
+    // will create the topic with at most `DEFAULT_QUEUES` queues, so use only those.
     let max_queues = if is_existing_topic(route) {
         i32::MAX
     } else {
@@ -137,8 +141,8 @@ impl AdminClient {
     /// currently absent.
     ///
     /// `queues` is the result of [`publish_queues`]. `is_placed` says whether a topic with the
-    /// given config maps its keys to these queues; if it does not, the result is `None`. The call
-    /// fails only if no master responds.
+    /// given config maps its keys to fixed queues. The result is `None` if that holds on none of
+    /// the masters. The call fails only if no master responds.
     pub async fn order_queues(
         &self,
         queues: &[(MessageQueue, String)],
@@ -147,45 +151,52 @@ impl AdminClient {
         Ok(self.collect_order_queues(queues, is_placed).await?.0)
     }
 
-    /// Like [`Self::order_queues`], but also returns the error of a master that has failed.
+    /// Asks each master of `queues` for the topic's write queue counts in all broker groups, and
+    /// merges the responses.
+    ///
+    /// Returns the merged counts, and the last error of any master. The counts are `None` if no
+    /// master has a config of the topic that satisfies `is_placed`. The call fails only if all
+    /// masters fail.
     pub(crate) async fn collect_order_queues(
         &self,
         queues: &[(MessageQueue, String)],
         is_placed: fn(&TopicConfig) -> bool,
     ) -> Result<(Option<OrderTopicQueueCounts>, Option<AdminError>)> {
+        // The queues of one master are adjacent, so this makes one request per master.
         let requests = queues
-            .chunk_by(|a, b| a.1 == b.1)
+            .chunk_by(|(_, address), (_, next_address)| address == next_address)
             .map(async |master_queues| {
                 let (queue, address) = &master_queues[0];
                 let config = self.topic_config(address, &queue.topic).await?;
                 Ok((queue.broker_name.as_str(), config))
             });
 
-        let mut lists = Vec::new();
+        let mut counts_by_group = Vec::new();
         let mut has_response = false;
-        let mut failure = None::<AdminError>;
+        let mut last_error = None::<AdminError>;
         for response in join_all(requests).await {
             has_response |= response.is_ok();
             match response {
                 Ok((group, Some(config))) if is_placed(&config) => {
-                    // The stored list lags briefly behind a change of the topic, so the master's
-                    // actual queue count takes precedence.
-                    let mut list = OrderTopicQueueCounts::of(&config).unwrap_or_default();
-                    list.set(group, config.writable_queues());
-                    lists.push((group, Some(list)));
+                    // The counts that are stored in the config lag briefly behind a change of the
+                    // topic, so overwrite this master's own entry with its actual count.
+                    let mut counts = OrderTopicQueueCounts::of(&config).unwrap_or_default();
+                    counts.set(group, config.writable_queues());
+                    counts_by_group.push((group, Some(counts)));
                 }
+                // This master lacks the topic, or does not map its keys to fixed queues.
                 Ok(_) => {}
-                Err(error) => failure = Some(error),
+                Err(error) => last_error = Some(error),
             }
         }
-        if !has_response && let Some(error) = failure {
+        if !has_response && let Some(error) = last_error {
             return Err(error);
         }
 
-        // The masters will compute the same merged list in their next round.
+        // Merge the counts as the masters themselves do when they next exchange them.
         let mut merged = OrderTopicQueueCounts::default();
-        merged.merge(&lists, &[]);
-        Ok(((!lists.is_empty()).then_some(merged), failure))
+        merged.merge(&counts_by_group, &[]);
+        Ok(((!counts_by_group.is_empty()).then_some(merged), last_error))
     }
 }
 

@@ -127,7 +127,8 @@ impl AdminClient {
             groups.extend(table.subscription_group_table.into_keys());
         }
 
-        // Summarize each group, and take a first sample of the active ones.
+        // Summarize each group with a rate of zero. For an active group, also take a first sample
+        // of its offsets, and remember the index of its summary.
         let mut summaries = Vec::new();
         let mut active_groups = Vec::new();
         for group in groups.into_iter().filter(|group| !is_system_group(group)) {
@@ -139,7 +140,8 @@ impl AdminClient {
             }
 
             let stats = self.group_stats(&group, None).await?.unwrap_or_default();
-            if !members.is_empty() || stats.consume_tps > 0.0 {
+            let is_active = !members.is_empty() || stats.consume_tps > 0.0;
+            if is_active {
                 let mut history = ConsumerGroupHistory::default();
                 history.record([(now_ms(), &stats)]);
                 let next_sample_at = Instant::now() + COMMIT_INTERVAL;
@@ -153,7 +155,7 @@ impl AdminClient {
             });
         }
 
-        // The second sample yields the rate.
+        // Take a second sample of each active group, and fill in its rate.
         for (index, next_sample_at, mut history) in active_groups {
             tokio::time::sleep_until(next_sample_at).await;
             let summary = &mut summaries[index];
@@ -168,7 +170,11 @@ impl AdminClient {
         Ok(summaries)
     }
 
-    /// The offsets of a group on one broker, and the age of its lag.
+    /// Returns the offsets of a group on one broker, and how long the next message of each lagging
+    /// queue has been waiting.
+    ///
+    /// The waiting times are requested for a limited number of topics, and are omitted if their
+    /// request fails. An unknown group has no offsets.
     pub async fn consume_progress(
         &self,
         broker: &str,
@@ -193,8 +199,8 @@ impl AdminClient {
             .into_iter()
             .flatten()
             .flatten()
-            // If the next message has already been deleted, brokers subtract −1 from the current
-            // time. Ignore that value.
+            // If the next message has already been deleted, brokers use −1 as its store time, which
+            // yields a delay longer than the time since the epoch. Ignore that delay.
             .filter(|span| (0..now).contains(&span.delay_time))
             .map(|span| (span.message_queue, span.delay_time))
             .collect();

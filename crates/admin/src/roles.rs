@@ -31,6 +31,7 @@ pub fn apply_dledger_status(
     statuses: &BTreeMap<String, DLedgerStatus>,
 ) {
     for (address, status) in statuses {
+        // A deposed leader may not have noticed yet, so trust the leader with the highest term.
         let group_statuses = statuses
             .values()
             .filter(|other| other.group == status.group);
@@ -59,7 +60,7 @@ pub fn apply_dledger_status(
 
 /// Combines the name servers' table with the end offsets of the brokers' logs, to get the role and
 /// lag of each broker. `log_ends` and the result are keyed by broker address.
-pub fn combine(
+pub fn master_slave_roles(
     table: &ClusterInfo,
     log_ends: &BTreeMap<String, u64>,
 ) -> BTreeMap<String, ReplicaRoleInfo> {
@@ -102,13 +103,13 @@ mod tests {
         .unwrap();
         let end = |address: &str, end: u64| (address.to_owned(), end);
         let ends = BTreeMap::from([end("m:1", 1_000), end("s:1", 400)]);
-        let found = combine(&table, &ends);
+        let found = master_slave_roles(&table, &ends);
         let of = |address: &str| (found[address].role, found[address].lag_bytes);
         assert_eq!(of("m:1"), ("master", None));
         assert_eq!(of("s:1"), ("slave", Some(600)));
         assert_eq!(of("t:1"), ("slave", None), "it did not answer");
         let ahead = BTreeMap::from([end("m:1", 1_000), end("s:1", 1_001)]);
-        assert_eq!(combine(&table, &ahead)["s:1"].lag_bytes, Some(0));
+        assert_eq!(master_slave_roles(&table, &ahead)["s:1"].lag_bytes, Some(0));
     }
 
     #[test]

@@ -78,6 +78,9 @@ fn parse<T: FromStr>(raw: &BTreeMap<String, String>, key: &str) -> Option<T> {
 impl From<BTreeMap<String, String>> for BrokerRuntimeInfo {
     fn from(raw: BTreeMap<String, String>) -> Self {
         let text = |key: &str| raw.get(key).cloned();
+
+        // The broker reports running totals at three moments, under keys such as
+        // `msgPutTotalTodayMorning`. The count of a day is the difference between two of them.
         let counts = |kind: &str| {
             let total = |moment: &str| parse::<i64>(&raw, &format!("msg{kind}Total{moment}"));
             let between = |from, to| total(to)?.checked_sub(total(from)?);

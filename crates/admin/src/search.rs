@@ -119,6 +119,8 @@ struct ReverseQueueCursor {
 }
 
 impl ReverseQueueCursor {
+    /// Opens a cursor over the messages of `queue` in the time range of `criteria`, and reads the
+    /// newest `batch` of them.
     async fn new(
         admin: &AdminClient,
         address: &str,
@@ -129,6 +131,7 @@ impl ReverseQueueCursor {
         let topic = &queue.topic;
         let queue_id = queue.queue_id;
 
+        // Convert the time range to offsets. `from_ms` 0 and `to_ms` `i64::MAX` mean "no limit".
         let oldest_offset = admin.min_offset(address, topic, queue_id).await?;
         let min_offset = match criteria.from_ms {
             0 => oldest_offset,
@@ -139,6 +142,7 @@ impl ReverseQueueCursor {
         };
         let unread_end_offset = match criteria.to_ms {
             i64::MAX => admin.max_offset(address, topic, queue_id).await?,
+            // `to_ms` is inclusive, so the range ends at the first later message.
             to => {
                 admin
                     .search_offset(address, topic, queue_id, to + 1)
@@ -164,7 +168,8 @@ impl ReverseQueueCursor {
             let begin = (self.unread_end_offset - batch).max(self.min_offset);
             let mut offset = begin;
 
-            // A response may have fewer messages than it was asked for.
+            // Read the offsets from `begin` forwards. This can take several pulls, because a
+            // response may have fewer messages than were requested.
             while offset < self.unread_end_offset {
                 let max_count = i32::try_from(self.unread_end_offset - offset).unwrap_or(i32::MAX);
                 let (messages, header) = admin
@@ -178,12 +183,15 @@ impl ReverseQueueCursor {
                     .await?;
                 offset = match messages.last() {
                     Some(last) => last.queue_offset + 1,
+                    // There is a gap, for example because messages have expired. Skip it.
                     None if header.next_begin_offset > offset => header.next_begin_offset,
+                    // The broker has nothing more in this range.
                     None => self.unread_end_offset,
                 };
                 self.buffered.extend(messages);
             }
 
+            // After a gap, a pull can return messages past the range, which must not be read twice.
             self.buffered
                 .retain(|message| message.queue_offset < self.unread_end_offset);
             self.unread_end_offset = begin;
@@ -215,8 +223,9 @@ pub struct RunningMessageSearch<T> {
 }
 
 impl<T: Default> RunningMessageSearch<T> {
-    /// Starts a search by opening a cursor at the end of each queue. `to_row` converts a broker
-    /// name and a matching message to the row that is kept in the results.
+    /// Starts a search by opening a cursor at the end of each queue. A broker that fails is listed
+    /// in the results. `to_row` converts a broker name and a matching message to the row that is
+    /// kept in the results.
     pub async fn begin(
         admin: &AdminClient,
         route: &TopicRouteData,
@@ -228,6 +237,8 @@ impl<T: Default> RunningMessageSearch<T> {
         // Queues that consumers no longer read may still have messages.
         let queues = route_queues(route, topic, |q| q.read_queue_nums.max(q.write_queue_nums));
         let started_at = Instant::now();
+
+        // Divide the first read among the queues, so that a topic with many queues starts quickly.
         let queue_count = i64::try_from(queues.len().max(1)).unwrap_or(1);
         let batch = (FIRST_READ_TOTAL / queue_count).clamp(4, BATCH);
 
@@ -291,8 +302,11 @@ impl<T: Default> RunningMessageSearch<T> {
         self.results
     }
 
-    /// Examines the newest remaining message. Returns the reason if the search has ended.
+    /// Examines the newest remaining message of all queues. Returns the reason if the search has
+    /// ended, and `None` if it continues.
     async fn step(&mut self, admin: &AdminClient) -> Option<MessageSearchEndReason> {
+        // A cursor is refilled as soon as its buffer runs empty, and an empty cursor ranks lowest.
+        // If even the highest cursor is empty, all queues have been read.
         let newest = self
             .cursors
             .iter_mut()
@@ -311,6 +325,8 @@ impl<T: Default> RunningMessageSearch<T> {
             return Some(MessageSearchEndReason::Time);
         }
 
+        // Take the message. If the refill fails, report the broker and give up the rest of this
+        // queue.
         let message = cursor.buffered.pop()?;
         if cursor.buffered.is_empty()
             && let Err(error) = cursor.fill(admin, BATCH).await
@@ -320,15 +336,16 @@ impl<T: Default> RunningMessageSearch<T> {
             cursor.unread_end_offset = cursor.min_offset;
         }
 
-        // Skip the messages that an earlier part of the search has already read.
+        // Count the messages with the same store time, because a search is resumed by that time and
+        // count. A resumed search skips the messages that its earlier part has read.
         if message.store_timestamp != self.last_store_ms {
             self.last_store_ms = message.store_timestamp;
             self.read_count_at_last_store_ms = 0;
         }
         self.read_count_at_last_store_ms += 1;
-        if self.last_store_ms == self.criteria.to_ms
-            && self.read_count_at_last_store_ms <= self.criteria.already_read_count_at_to_ms
-        {
+        let was_read_earlier = self.last_store_ms == self.criteria.to_ms
+            && self.read_count_at_last_store_ms <= self.criteria.already_read_count_at_to_ms;
+        if was_read_earlier {
             return None;
         }
 
@@ -381,7 +398,8 @@ impl AdminClient {
             return Ok(None);
         };
 
-        // A unique id can look like an offset id with a random address.
+        // A unique id can look like an offset id with a random address, so connect to the address
+        // only if it belongs to a broker of the route.
         let host = id.host.to_string();
         let has_host = |broker: &BrokerData| broker.broker_addrs.values().any(|a| *a == host);
         if !route.broker_datas.iter().any(has_host) {
@@ -409,7 +427,8 @@ impl AdminClient {
         }
         let responses = join_all(lookups).await;
 
-        // The map sorts the rows, newest first, and removes duplicates.
+        // The map sorts the rows, newest first, and removes a message that was found in more than
+        // one way.
         let mut results = MessageSearchResults::default();
         let mut rows = BTreeMap::new();
         for (broker, response) in route.broker_datas.iter().zip(responses) {
@@ -425,6 +444,8 @@ impl AdminClient {
 
         results.read = rows.len();
         results.messages = rows.into_values().collect();
+
+        // The index may have more matches than were requested.
         if results.read >= max_matches {
             results.end = MessageSearchEndReason::Most;
         }

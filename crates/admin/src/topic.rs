@@ -97,25 +97,29 @@ impl AdminClient {
         }
     }
 
-    /// Writes the `orderConf` of the topic `name` to the name servers. Returns the entries of the
-    /// brokers in `ordered`.
+    /// Writes the `orderConf` of the topic `name` to the name servers. It lists the write queue
+    /// count of each broker, as in `broker-a:4;broker-b:4`.
+    ///
+    /// `ordered` has the address and the topic config of each broker that needs an entry. Returns
+    /// the entries of these brokers only, even if `update` also keeps the stored entries of others.
     async fn write_order_conf(
         &self,
         name: &str,
         ordered: &[(&str, &TopicConfig)],
         update: OrderConfUpdateMode,
     ) -> Result<String> {
-        let mut brokers = BTreeMap::new();
+        // The entries name brokers, but `ordered` has addresses, so look up the names.
+        let mut queue_count_by_broker = BTreeMap::new();
         for (broker, address) in self.masters(None).await? {
             if let Some((_, topic)) = ordered
                 .iter()
                 .find(|(ordered_address, _)| *ordered_address == address)
             {
-                brokers.insert(broker, topic.write_queue_nums);
+                queue_count_by_broker.insert(broker, topic.write_queue_nums);
             }
         }
 
-        let mut entries: Vec<String> = brokers
+        let mut entries: Vec<String> = queue_count_by_broker
             .iter()
             .map(|(broker, queues)| format!("{broker}:{queues}"))
             .collect();
@@ -125,8 +129,9 @@ impl AdminClient {
             && let Some(stored_conf) = self.get_kv(ORDER_TOPIC_CONFIG, name).await?
         {
             let broker_of = |entry: &str| Some(entry.split_once(':')?.0.to_owned());
-            let is_other_broker =
-                |entry: &&str| broker_of(entry).is_some_and(|b| !brokers.contains_key(&b));
+            let is_other_broker = |entry: &&str| {
+                broker_of(entry).is_some_and(|b| !queue_count_by_broker.contains_key(&b))
+            };
             entries.extend(
                 stored_conf
                     .split(';')
@@ -141,15 +146,15 @@ impl AdminClient {
         Ok(new_entries)
     }
 
-    /// Deletes a topic on these masters, and then deletes its route for one cluster or for all. In
-    /// the reverse order, a broker would register the topic again.
+    /// Deletes a topic on these masters. If they all succeed, it then deletes the topic's route for
+    /// one cluster or for all. In the reverse order, a broker would register the topic again.
     pub async fn delete_topic(
         &self,
         masters: impl IntoIterator<Item = &String>,
         topic: &str,
         cluster: Option<&str>,
     ) -> TopicChangeResultsByServer<()> {
-        let brokers = join_all(
+        let broker_results = join_all(
             masters
                 .into_iter()
                 .map(|address| self.delete_topic_in_broker(address, topic)),
@@ -157,11 +162,11 @@ impl AdminClient {
         .await;
 
         let mut name_servers = None;
-        if brokers.iter().all(Result::is_ok) {
+        if broker_results.iter().all(Result::is_ok) {
             name_servers = Some(self.delete_topic_in_name_servers(topic, cluster).await);
         }
         TopicChangeResultsByServer {
-            broker_results: brokers,
+            broker_results,
             name_server_result: name_servers,
         }
     }

@@ -49,9 +49,12 @@ impl TopicConfigPatch {
             && self.attributes.is_empty()
     }
 
-    /// Computes the effect of the patch on one broker. If the broker lacks the topic, the patch is
-    /// applied to `template`.
-    fn change(
+    /// Computes the effect of the patch on the broker at `address`.
+    ///
+    /// `before` is the topic's config on that broker. If it is `None`, the broker lacks the topic,
+    /// and the patch is applied to `template`. `has_order_conf` says whether the name servers have
+    /// an `orderConf` for the topic, which makes it an ordered topic.
+    fn diff_for_broker(
         &self,
         address: &str,
         before: Option<TopicConfig>,
@@ -66,14 +69,18 @@ impl TopicConfigPatch {
             }
             (Some(requested), _) => requested,
             (None, Some(old)) => old.read_queue_nums,
+            // A new topic must be readable in every queue that producers write to.
             (None, None) => after.read_queue_nums.max(after.write_queue_nums),
         };
+
         if let Some(perm) = self.perm {
             after.perm = (after.perm & !(PERM_READ | PERM_WRITE)) | perm;
         }
         after.order |= self.order || has_order_conf;
         after.attributes.extend(self.attributes.clone());
 
+        // The broker's `orderConf` entry holds its number of write queues. Write the entry if the
+        // patch asks for order, sets that number, or creates the topic here.
         let writes_order_conf =
             after.order && (self.order || self.write_queues.is_some() || before.is_none());
         BrokerTopicConfigDiff {
@@ -145,14 +152,16 @@ impl AdminClient {
     ) -> Result<Vec<BrokerTopicConfigDiff>> {
         let configs = self.topic_on_each(masters, &default.topic_name).await?;
         let template = configs.iter().flatten().next().unwrap_or(default).clone();
-        let is_new = configs.iter().all(Option::is_none);
-        let creates_missing = !patch.is_only_perm() || is_new;
-        let changes_write_queues =
-            patch.write_queues.is_some() || creates_missing && configs.contains(&None);
 
-        // A broker's order flag lags behind `orderConf`, so the flag alone decides only if there is
-        // no name server.
-        let has_order_conf = !is_new
+        let is_new_topic = configs.iter().all(Option::is_none);
+        let creates_where_missing = !patch.is_only_perm() || is_new_topic;
+        let changes_write_queues =
+            patch.write_queues.is_some() || creates_where_missing && configs.contains(&None);
+
+        // If write queues change, the `orderConf` of an ordered topic must change too. Ask the name
+        // servers whether the topic has one, because a broker's order flag lags behind. Without a
+        // name server, the flag alone decides.
+        let has_order_conf = !is_new_topic
             && changes_write_queues
             && match self.get_kv(ORDER_TOPIC_CONFIG, &default.topic_name).await {
                 Err(AdminError::NoNameServer) => false,
@@ -160,12 +169,12 @@ impl AdminClient {
             };
 
         let change = |(address, before): (&String, _)| {
-            patch.change(address, before, &template, has_order_conf)
+            patch.diff_for_broker(address, before, &template, has_order_conf)
         };
         let affected = masters
             .iter()
             .zip(configs)
-            .filter(|(_, before)| creates_missing || before.is_some());
+            .filter(|(_, before)| creates_where_missing || before.is_some());
         Ok(affected.map(change).collect())
     }
 

@@ -24,7 +24,8 @@ const RATE_WINDOW_MS: i64 = 30_000;
 const MAX_WINDOW_MS: i64 = 120_000;
 /// The minimum lag, in messages, at which a group is reported as slow or stalled.
 pub const MIN_LAG: i64 = 10;
-/// A group is failing if it retries this share of what it consumes, and at least [`MIN_RETRIES`].
+/// A group is failing if its retries are at least this share of what it consumes, and number at
+/// least [`MIN_RETRIES`].
 const FAILING_RETRY_RATIO: f64 = 0.1;
 const MIN_RETRIES: i64 = 3;
 /// How long a group is reported as failing after its last dead letter.
@@ -150,8 +151,10 @@ fn is_retry(queue: &MessageQueue) -> bool {
 
 impl ConsumerGroupHistory {
     /// Adds a sample, which consists of the statistics of **all** masters, each with the time of
-    /// its response in milliseconds. The history restarts if the set of queues has changed or an
-    /// offset has moved backwards.
+    /// its response in milliseconds.
+    ///
+    /// A sample that follows the previous one too closely is ignored. The history restarts if the
+    /// set of queues has changed or an offset has moved backwards.
     pub fn record<'a>(&mut self, reports: impl IntoIterator<Item = (i64, &'a ConsumeStats)>) {
         let mut rows = Vec::new();
         for (at_ms, stats) in reports {
@@ -165,6 +168,8 @@ impl ConsumerGroupHistory {
                 (queue, sample)
             }));
         }
+
+        // Sort by queue, so that an index means the same queue in every sample.
         rows.sort_by_key(|(queue, _)| *queue);
         let (queues, sample): (Vec<_>, Vec<_>) = rows.into_iter().unzip();
 
@@ -177,11 +182,14 @@ impl ConsumerGroupHistory {
                 return;
             }
             let mut pairs = last.iter().zip(&sample);
-            if pairs.any(|(a, b)| b.committed < a.committed || b.end < a.end) {
+            let has_moved_backwards =
+                pairs.any(|(old, new)| new.committed < old.committed || new.end < old.end);
+            if has_moved_backwards {
                 self.samples.clear();
             }
         }
 
+        // Drop expired samples, but keep one, so that the new sample can be compared with it.
         while self.samples.len() > 1 && span_ms(&self.samples[0], &sample) > MAX_WINDOW_MS {
             self.samples.pop_front();
         }
@@ -228,6 +236,7 @@ impl ConsumerGroupHistory {
     }
 
     /// Whether the group has committed anything in a queue during the last [`MIN_PACE_WINDOW`].
+    /// Returns `None` if the queue is unknown or the samples do not reach back that far.
     pub(crate) fn has_moved(&self, queue: &MessageQueue) -> Option<bool> {
         let index = self.queues.binary_search(queue).ok()?;
         let (_, before) = self.pace_windows().next()?;
@@ -236,6 +245,7 @@ impl ConsumerGroupHistory {
 
     /// The rates and the pace at the time of the last sample.
     pub fn trend(&self) -> ConsumerGroupTrend {
+        // Use the longest window within `RATE_WINDOW_MS`. If all are longer, use the shortest.
         let recent = self.windows().take_while(|(ms, _)| *ms <= RATE_WINDOW_MS);
         let Some((_, before)) = recent.last().or_else(|| self.windows().next()) else {
             return ConsumerGroupTrend::default();
@@ -253,43 +263,54 @@ impl ConsumerGroupHistory {
         }
     }
 
+    /// Determines whether the group keeps up, mainly from the shortest window that spans
+    /// [`MIN_PACE_WINDOW`].
+    ///
+    /// A group is *behind* in a window if it has not cleared the backlog that it had at the start.
+    /// The result is [`ConsumerPace::Unknown`] whenever the samples do not prove a pace.
     fn pace(&self) -> ConsumerPace {
-        let Some((_, nearest)) = self.pace_windows().next() else {
+        let Some((_, window_start)) = self.pace_windows().next() else {
             return ConsumerPace::Unknown;
         };
 
-        let overall = self.change_since(nearest, |queue, _, _| !is_retry(queue));
+        let overall = self.change_since(window_start, |queue, _, _| !is_retry(queue));
         if overall.is_behind() && overall.consumed == 0 {
             return ConsumerPace::Stalled;
         }
 
-        let latest = self.flowing_change_since(nearest);
-        if !latest.is_behind() {
-            // A slow group also clears the initial backlog if the window is long, or if the group
-            // has only just become slow. A large and growing lag therefore leaves the pace open.
-            let uncommitted = latest.produced_per_second * COMMIT_INTERVAL.as_secs_f64();
-            let is_large = latest.lag_after > uncommitted as i64 + MIN_LAG;
-            let has_grown = latest.lag_after > latest.lag_before + MIN_LAG;
-            return if has_grown && is_large {
+        // Leave out the queues whose offset is held back by one unacknowledged message, because
+        // they would make a fast group look slow.
+        let flowing = self.flowing_change_since(window_start);
+        if !flowing.is_behind() {
+            // Clearing the backlog normally means that the group keeps up. But a slow group clears
+            // it too if the window is long, or if it has only just become slow. So the pace stays
+            // unknown if the lag has grown, and is larger than one pending commit can explain.
+            let produced_per_commit = flowing.produced_per_second * COMMIT_INTERVAL.as_secs_f64();
+            let is_lag_large = flowing.lag_after > produced_per_commit as i64 + MIN_LAG;
+            let has_lag_grown = flowing.lag_after > flowing.lag_before + MIN_LAG;
+            return if has_lag_grown && is_lag_large {
                 ConsumerPace::Unknown
             } else {
                 ConsumerPace::KeepingUp
             };
         }
 
+        // The group is behind, so it is either catching up or slow.
         if overall.consumed_per_second > overall.produced_per_second {
             return ConsumerPace::CatchingUp;
         }
 
-        // A pending commit can explain a small difference between the two rates. The closer they
-        // are, the longer the window must be to prove that the group is slow.
-        let is_slow = self.pace_windows().any(|(ms, before)| {
+        // The work of the last `COMMIT_INTERVAL` may not be committed yet, so even a fast group may
+        // show only `committed_share` of the producers' rate. A window proves that the group is
+        // slow if its rate is below that. Longer windows can prove smaller differences.
+        let is_proven_slow = self.pace_windows().any(|(window_ms, before)| {
             let change = self.flowing_change_since(before);
-            let committed_share = 1.0 - COMMIT_INTERVAL.as_secs_f64() * 1000.0 / ms as f64;
+            let committed_share = 1.0 - COMMIT_INTERVAL.as_secs_f64() * 1000.0 / window_ms as f64;
             change.is_behind()
                 && change.consumed_per_second < change.produced_per_second * committed_share
         });
-        if is_slow && latest.consumed < latest.produced {
+        let is_still_falling_behind = flowing.consumed < flowing.produced;
+        if is_proven_slow && is_still_falling_behind {
             ConsumerPace::Slow
         } else {
             ConsumerPace::Unknown
@@ -298,9 +319,10 @@ impl ConsumerGroupHistory {
 
     /// Sums up the offset changes since `before`, ignoring retries and queues whose offset is held.
     ///
-    /// A single unacknowledged message holds back the offset of its queue, however fast the other
-    /// messages are consumed. But if most of the traffic is in such queues, the consumer has not
-    /// reached them yet, so they are included.
+    /// An offset is held if messages were delivered but none was committed. A single unacknowledged
+    /// message has that effect, however fast the other messages are consumed. But if most new
+    /// messages arrive in such queues, the more likely cause is a slow consumer that has only
+    /// prefetched them, so all queues are included.
     fn flowing_change_since(&self, before: &[QueueSample]) -> OffsetChange {
         let overall = self.change_since(before, |queue, _, _| !is_retry(queue));
         let moving = self.change_since(before, |queue, old, new| {

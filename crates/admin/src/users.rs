@@ -12,7 +12,7 @@ use super::{AdminClient, AdminError, Result};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CredentialCheckOutcome {
     /// The name and the secret are correct.
-    Known,
+    Valid,
     /// Name or secret is wrong, or the user is disabled.
     Refused,
     /// The broker accepts any credentials from this address, so its response proves nothing.
@@ -25,7 +25,8 @@ fn user_request(request: i32, user: &UserInfo) -> RemotingCommand {
         .json_body(user)
 }
 
-/// Adds a field unless its value is empty, because Apache's brokers treat an empty value as a name.
+/// Adds a field unless its value is empty. Apache's brokers would take an empty value literally,
+/// instead of treating the field as absent.
 fn with_optional_field(request: RemotingCommand, name: &str, value: &str) -> RemotingCommand {
     match value {
         "" => request,
@@ -43,7 +44,7 @@ impl AdminClient {
         };
         for (credentials, if_refused) in [
             (user, CredentialCheckOutcome::Refused),
-            (wrong_credentials, CredentialCheckOutcome::Known),
+            (wrong_credentials, CredentialCheckOutcome::Valid),
         ] {
             let client = self.signed_as(Some(Arc::new(credentials)));
             if !client.is_accepted(broker).await? {
@@ -109,7 +110,8 @@ impl AdminClient {
         if self.user(to, &user.username).await?.is_none() {
             self.create_user(to, user).await?;
         }
-        // Upstream ignores the status of a new user.
+        // Update even a user that was just created, because Apache's brokers ignore the status in a
+        // request to create a user.
         self.update_user(to, user).await
     }
 
@@ -121,6 +123,8 @@ impl AdminClient {
         let acls = self.acls(from, "", "").await?;
         let existing_users = self.users(to, "").await?;
         let is_new = |name: &str| !existing_users.iter().any(|user| user.username == name);
+
+        // A password that could not be decrypted is reported as empty.
         let can_sign_in = |user: &UserInfo| user.password.as_deref() != Some("");
 
         let mut copied = 0;

@@ -269,8 +269,8 @@ pub const GRPC_PORT_FIELD: &str = "grpcServerPort";
 
 /// Renamed keys, as `(old name, new name)`.
 ///
-/// `mapedFileSize…` is deliberately missing. No release since 4.6 reads that spelling, so if we
-/// honored it, Apache's broker would reject files of that size after a rollback.
+/// `mapedFileSize…` is deliberately missing. No Apache release since 4.6 reads that spelling. If we
+/// honored it, we would write files of a size that Apache's broker rejects after a rollback.
 const RENAMED_KEYS: &[(&str, &str)] = &[("haSlaveFallbehindMax", "haMaxGapNotInSync")];
 
 const NO_PLUG_INS: &str = "plug-ins for authentication and authorization are not supported; use the broker's built-in users";
@@ -990,10 +990,12 @@ pub const CLAMPED_KEYS: &[&str] = &[
 const PROTECTION_KEYS: &[&str] = &["aclEnable", "authenticationEnabled", "authorizationEnabled"];
 
 impl ConfigKeyDefinition<BrokerConfig> {
-    /// Returns the value to use in place of an invalid one, or `None` if that must be rejected.
+    /// Returns the value to use in place of `invalid_value`, or `None` if `invalid_value` must be
+    /// rejected.
     ///
     /// Upstream silently uses the default, or `false` for a boolean (`MixAll.properties2Object`).
-    /// Existing files therefore contain invalid values, often because of a trailing comment.
+    /// Existing files therefore contain invalid values, often because of a trailing comment. Our
+    /// own keys and the security switches get no such fallback.
     fn fallback_for(&self, invalid_value: &str) -> Option<String> {
         if self.description.contains(EXTENSION_KEY_MARKER) || PROTECTION_KEYS.contains(&self.name) {
             return None;
@@ -1043,7 +1045,8 @@ impl BrokerConfig {
         }
     }
 
-    /// Sets the keys of a file. Returns warnings for the user.
+    /// Sets the keys of the file at `path`, whose content is `bytes`. Returns warnings about
+    /// unknown keys, and about invalid values that were replaced with a fallback.
     ///
     /// # Errors
     ///
@@ -1059,14 +1062,14 @@ impl BrokerConfig {
         })?;
 
         let mut warnings = Vec::new();
-        let mut at_upstream_default = Vec::new();
+        let mut unknown_at_default = Vec::new();
         for property in properties.iter() {
             let origin = ConfigValueOrigin::File(path.to_owned(), property.line);
             match self.set(origin.clone(), &property.key, &property.value) {
                 Ok(SetConfigKeyOutcome::Set(_) | SetConfigKeyOutcome::NotApplicable) => {}
                 Ok(SetConfigKeyOutcome::Unknown) => {
                     if UPSTREAM_DEFAULTS.contains(&(property.key.as_str(), property.value.trim())) {
-                        at_upstream_default.push(property);
+                        unknown_at_default.push(property);
                     } else {
                         warnings.push(unknown_key_warning(origin, &property.key));
                     }
@@ -1075,11 +1078,12 @@ impl BrokerConfig {
             }
         }
 
-        // Apache's broker writes all its defaults into the file, so they get a single warning.
-        if let Some(first) = at_upstream_default.first() {
+        // Apache's broker writes all its defaults into the file. Summarize the unknown keys that
+        // still have their default in one warning, instead of one warning for each.
+        if let Some(first) = unknown_at_default.first() {
             let effect = format!(
                 "keys of Apache's broker that are set to their defaults have no effect here ({} in total, beginning with {})",
-                at_upstream_default.len(),
+                unknown_at_default.len(),
                 first.key
             );
             warnings.push(BrokerConfigWarning {
@@ -1139,8 +1143,8 @@ impl BrokerConfig {
         Ok(())
     }
 
-    /// Whether the accounts of `plain_acl.yml` are in effect. Enabling the users of 5.3 replaces
-    /// them.
+    /// Whether the accounts of `plain_acl.yml` are in effect. With `authenticationEnabled`, the
+    /// users that RocketMQ 5.3 introduced replace these accounts.
     pub fn uses_plain_acl(&self) -> bool {
         self.acl_enable && !self.authentication_enabled
     }
@@ -1260,8 +1264,10 @@ pub fn parse_delay_levels(text: &str) -> Option<Vec<Duration>> {
     levels.filter(|l| !l.is_empty())
 }
 
-/// Changes some keys in the text of a file. The last line of a key is replaced; other lines and
-/// comments are kept.
+/// Returns the properties file `text` with `changes` applied.
+///
+/// Each change replaces the last entry of its key, under the current or the old name, or is
+/// appended if there is none. Other lines are kept, and so are comments if the file is UTF-8.
 ///
 /// # Errors
 ///
@@ -1273,8 +1279,8 @@ pub fn merge_file<'a>(
     let original = Properties::parse(text)?;
     let mut lines: Vec<String> = match std::str::from_utf8(text) {
         Ok(text) => text.lines().map(str::to_owned).collect(),
-        // Characters that Java reads as ISO-8859-1 are written as escapes, which mean the same in
-        // both encodings.
+        // The file is ISO-8859-1, but the result is UTF-8. Rewrite its entries with escapes for
+        // non-ASCII characters, which mean the same in both encodings.
         Err(_) => properties::write(original.iter().map(|p| (p.key.as_str(), p.value.as_str())))
             .lines()
             .map(str::to_owned)

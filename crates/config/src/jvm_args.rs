@@ -59,14 +59,19 @@ impl LauncherArgs {
         }
     }
 
-    /// Handles one argument. An option that has a value takes it from `remaining`.
+    /// Handles one argument: passes it on in `args`, records it in another field, or drops it with
+    /// a warning.
+    ///
+    /// An option that has a value takes the value from `remaining`. `variable` reads an environment
+    /// variable.
     fn add_argument(
         &mut self,
         word: OsString,
         remaining: &mut impl Iterator<Item = OsString>,
         variable: &impl Fn(&str) -> Option<String>,
     ) -> Result<(), JvmOptionsError> {
-        // Options are ASCII; the bytes of values are kept unchanged.
+        // Option names are ASCII, so a lossy copy is enough to recognize them. The original `word`
+        // is passed on, so that the bytes of values stay unchanged.
         let text = word.to_string_lossy().into_owned();
         let is_one_of = |options: &[&str]| options.contains(&text.as_str());
 
@@ -88,7 +93,7 @@ impl LauncherArgs {
                 self.proxy_mode = Some(unquoted(value).to_string_lossy().into_owned());
             }
         } else if self.properties.add("command line", &text)? {
-            // The argument was a system property that takes effect.
+            // The argument was a `-D` option that takes effect, and `add` has recorded it.
         } else if is_jvm_option(&text) {
             if is_one_of(JVM_OPTIONS_WITH_VALUE) {
                 remaining.next();
@@ -97,6 +102,7 @@ impl LauncherArgs {
                 "{text} is an option for a JVM and has no effect here"
             ));
         } else if text.starts_with('-') && text.len() > 1 {
+            // Pass any other option on to the program's own parser, which rejects unknown ones.
             self.args.push(word);
         } else if let Some((key, _)) = text.split_once('=').filter(|(key, _)| is_key(key)) {
             self.warnings.push(format!(
@@ -122,7 +128,7 @@ const FILE_OPTIONS: &[&str] = &["-c", "--configFile"];
 /// The options that list the name servers.
 const ADDRESS_OPTIONS: &[&str] = &["-n", "--namesrvAddr"];
 /// Long options, which Apache's servers also accept with a single dash.
-const LONG: &[&str] = &[
+const LONG_OPTIONS: &[&str] = &[
     "configFile",
     "namesrvAddr",
     "printConfigItem",
@@ -137,8 +143,9 @@ const JVM_OPTION_PREFIXES: &[&str] = &["-X", "-D", "-javaagent", "-agent", "-ea"
 const JVM_FLAGS: &[&str] = &["-server", "-client"];
 const JVM_OPTIONS_WITH_VALUE: &[&str] = &["-cp", "-classpath"];
 
-/// Parses a command line, whose first word is the program's name. `variable` reads an environment
-/// variable.
+/// Parses a command line, whose first word is the program's name. Returns the arguments for the
+/// program's own option parser, without shells, JVM options and proxy options. `variable` reads an
+/// environment variable.
 ///
 /// # Errors
 ///
@@ -149,7 +156,7 @@ pub fn read(
 ) -> Result<LauncherArgs, CommandLineError> {
     let (mut properties, warnings) = JvmSystemProperties::from_environment(&variable)?;
     properties.default_directories(&variable);
-    let mut line = LauncherArgs {
+    let mut parsed = LauncherArgs {
         properties,
         warnings,
         ..LauncherArgs::default()
@@ -163,21 +170,24 @@ pub fn read(
         *first = script.into();
     }
     let mut command = start_command::unwrap(words, &variable)?.into_iter();
-    line.args.extend(command.next());
-    line.script = line
+
+    // The command begins with the start script if there is one, and otherwise with the program.
+    parsed.args.extend(command.next());
+    parsed.script = parsed
         .args
         .first()
         .and_then(|name| start_command::script(name));
-    line.is_proxy_enabled = line.script == Some("mqproxy");
+    parsed.is_proxy_enabled = parsed.script == Some("mqproxy");
 
+    // Normalize the arguments, so that each option and each value is a word of its own.
     let mut arguments = command
         .flat_map(split_options)
         .map(with_two_dashes)
         .flat_map(split_option_value);
     while let Some(word) = arguments.next() {
-        line.add_argument(word, &mut arguments, &variable)?;
+        parsed.add_argument(word, &mut arguments, &variable)?;
     }
-    Ok(line)
+    Ok(parsed)
 }
 
 fn is_jvm_option(text: &str) -> bool {
@@ -211,7 +221,7 @@ fn with_two_dashes(word: OsString) -> OsString {
     let is_long = word.to_str().is_some_and(|text| {
         let name = text.strip_prefix('-').unwrap_or_default();
         let end = name.find(|c: char| !c.is_ascii_alphabetic());
-        LONG.contains(&&name[..end.unwrap_or(name.len())])
+        LONG_OPTIONS.contains(&&name[..end.unwrap_or(name.len())])
     });
     if !is_long {
         return word;
@@ -224,6 +234,7 @@ fn with_two_dashes(word: OsString) -> OsString {
 /// Splits an argument that contains both an option and its value, such as `-n "a:9876"`. YAML lists
 /// often have such arguments, and Apache's scripts split them too.
 fn split_option_value(word: OsString) -> Vec<OsString> {
+    // Proxy options may also be written as `option=value`.
     let parts = word.to_str().and_then(|text| {
         text.split_once('=')
             .filter(|(option, _)| PROXY_OPTIONS.contains(option))

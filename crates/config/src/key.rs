@@ -186,7 +186,8 @@ pub(crate) const fn bounds(range: RangeInclusive<i64>) -> (i64, i64) {
 /// Declares a config struct, its `Default`, and the table `KEYS`.
 ///
 /// Each row has the key's mutability, optionally `important`, its name, and its field with type and
-/// default. A number may have a `=> range` and a `unit:`. The description for users comes last.
+/// default. A number may have a `=> range` and a `unit:`. The description for users comes last. The
+/// braces after the struct's name declare additional fields, which are not keys.
 macro_rules! keys {
     ($config:ident { $($(#[$doc:meta])* $extra:ident: $extra_type:ty,)* }
      $( $change:ident $($important:ident)? $name:literal $field:ident: $type:ty = $default:expr $(=> $range:expr)?, $(unit: $unit:literal,)? $meaning:literal; )*) => {

@@ -44,8 +44,8 @@ pub const IGNORED_KEYS: &[&str] = &[
     "isProcessReadEvent",
     "notifyBrokerRoleChanged",
     "scanInactiveMasterInterval",
-    // GET_NAMESRV_CONFIG (319) returns this key, so it comes back when a user edits that text and
-    // sends it.
+    // The response to GET_NAMESRV_CONFIG (319) contains this key, so an update contains it too if a
+    // user edits that response and sends it back.
     "configHash",
 ];
 
@@ -245,7 +245,9 @@ impl NamesrvConfig {
         KEYS.iter().map(|key| (key.name, key.value(self))).collect()
     }
 
-    /// Loads the configuration. The environment overrides the file, which overrides the defaults.
+    /// Loads the configuration, and returns it with warnings about the file. The environment
+    /// overrides the file, which overrides the defaults. `environment` reads an environment
+    /// variable.
     ///
     /// # Errors
     ///
@@ -254,6 +256,7 @@ impl NamesrvConfig {
         file: Option<&Path>,
         environment: impl Fn(&str) -> Option<String>,
     ) -> Result<(Self, Vec<NamesrvConfigWarning>), NamesrvConfigError> {
+        // Start from the defaults, some of which depend on the environment.
         let mut config = Self {
             http_port_by_default: true,
             ..Self::default()
@@ -271,6 +274,7 @@ impl NamesrvConfig {
             None => Vec::new(),
         };
 
+        // Apply the `ROCKETMQ_<KEY>` variables last, so that they override the file.
         for (key, value) in
             properties::from_environment(KEYS.iter().map(|key| key.name), environment)
         {
@@ -287,7 +291,8 @@ impl NamesrvConfig {
         Ok((config, warnings))
     }
 
-    /// Sets the keys of a config file. Returns warnings for the user.
+    /// Sets the keys of a config file, and records the file's hash. Returns warnings about unknown
+    /// keys and invalid numbers. Any other invalid value is an error.
     fn apply_file(&mut self, path: &Path) -> Result<Vec<NamesrvConfigWarning>, NamesrvConfigError> {
         let bytes = std::fs::read(path).map_err(|source| NamesrvConfigError::Unreadable {
             path: path.to_owned(),
@@ -299,6 +304,7 @@ impl NamesrvConfig {
                 source,
             })?;
 
+        // Runtime changes are saved to this file, unless the file itself sets `configStorePath`.
         self.config_store_path = path.to_owned();
         self.config_hash = properties::config_hash(&bytes);
         if properties.get(HTTP_PORT).is_some() {
@@ -318,7 +324,7 @@ impl NamesrvConfig {
                     }
                 }
                 // Upstream silently keeps the default (`MixAll.properties2Object`), so existing
-                // files contain invalid numbers.
+                // files contain invalid numbers. Keep the default too, but warn.
                 Err(source) if is_number => warnings.push(NamesrvConfigWarning(format!(
                     "{location}{source}; the default is used, as in Apache RocketMQ"
                 ))),
@@ -348,16 +354,19 @@ impl NamesrvConfig {
         let mut warnings = Vec::new();
         for property in properties.iter() {
             let key = property.key.as_str();
-            if NOT_UPDATABLE.contains(&key)
-                || self.config_black_list.split(';').any(|k| k.trim() == key)
-            {
+            let is_blacklisted = NOT_UPDATABLE.contains(&key)
+                || self.config_black_list.split(';').any(|k| k.trim() == key);
+            if is_blacklisted {
                 return Err(ConfigUpdateError::BlackListed);
             }
 
-            if !next.set(key, &property.value)? && !IGNORED_KEYS.contains(&key) {
+            let is_known = next.set(key, &property.value)?;
+            if !is_known && !IGNORED_KEYS.contains(&key) {
                 warnings.push(unknown_key(key, ""));
             }
 
+            // A key that is read only at startup may appear in the request, if its value is
+            // unchanged.
             let needs_restart = find_key(key).is_some_and(|definition| {
                 definition.mutability == ConfigKeyMutability::AtStart
                     && definition.value(self) != definition.value(&next)
@@ -375,18 +384,19 @@ impl NamesrvConfig {
 
         let mut out = String::from(KEY_TABLE_HEADER);
         for key in KEYS {
-            let is_changeable = match key.mutability {
+            let changeable_text = match key.mutability {
                 _ if NOT_UPDATABLE.contains(&key.name) => "no (blacklisted)",
                 ConfigKeyMutability::AtStart => "no",
                 ConfigKeyMutability::Dynamic | ConfigKeyMutability::Privileged => "yes",
             };
             let _ = writeln!(
                 out,
-                "| {} | {is_changeable} | {} |",
+                "| {} | {changeable_text} | {} |",
                 key.name, key.description
             );
         }
 
+        // `configHash` is not a setting, so users need not know that it is ignored.
         let ignored_keys: Vec<&str> = IGNORED_KEYS
             .iter()
             .copied()

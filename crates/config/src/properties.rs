@@ -59,6 +59,8 @@ impl Properties {
                 continue;
             }
 
+            // Join the continuation lines: a trailing backslash continues the entry on the next
+            // line.
             let mut logical_line = first.to_owned();
             while ends_with_odd_backslashes(&logical_line) {
                 logical_line.pop();
@@ -68,6 +70,7 @@ impl Properties {
                 }
             }
 
+            // The last value of a key wins, so drop an earlier entry.
             let property = split(&logical_line, line)?;
             entries.retain(|p| p.key != property.key);
             entries.push(property);
@@ -131,12 +134,14 @@ fn split(logical_line: &str, line: usize) -> Result<Property, PropertiesParseErr
     })
 }
 
+/// Resolves the backslash escapes in a key or a value. `line` is used only in errors.
 fn unescape(text: &str, line: usize) -> Result<String, PropertiesParseError> {
     if !text.contains('\\') {
         return Ok(text.to_owned());
     }
 
-    // \u escapes are UTF-16 code units, so some characters need two of them.
+    // A `\u` escape is a UTF-16 code unit, and some characters need two of them. So collect the
+    // text as UTF-16, and convert it at the end.
     let mut units: Vec<u16> = Vec::with_capacity(text.len());
     let mut chars = text.chars();
     while let Some(c) = chars.next() {
@@ -188,6 +193,8 @@ pub fn write<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> String 
     out
 }
 
+/// Appends a key or a value to `out`, escaping every character that a parser would not read back
+/// unchanged.
 fn escape_into(out: &mut String, text: &str, is_key: bool) {
     for (index, c) in text.char_indices() {
         match c {
@@ -196,7 +203,8 @@ fn escape_into(out: &mut String, text: &str, is_key: bool) {
             '\r' => out.push_str("\\r"),
             '\t' => out.push_str("\\t"),
             '\x0c' => out.push_str("\\f"),
-            // `parse` drops spaces at the end of a line, escaped or not.
+            // `parse` drops a space at the end of a line even after a backslash, so write it as a
+            // Unicode escape.
             ' ' if !is_key && index + 1 == text.len() => out.push_str("\\u0020"),
             ' ' if is_key || index == 0 => out.push_str("\\ "),
             '=' | ':' if is_key => {
@@ -217,8 +225,8 @@ fn escape_into(out: &mut String, text: &str, is_key: bool) {
     }
 }
 
-/// Keys below this line of a file can be changed while the server runs, so a change of them needs
-/// no restart.
+/// The line that divides a config file. The keys below it can be changed while the server runs, so
+/// changing them needs no restart.
 pub const DYNAMIC_MARK: &str = "# dynamic";
 
 /// Computes the `configHash` that a server reports, as 16 hexadecimal digits.
@@ -279,7 +287,7 @@ pub fn environment_name(key: &str) -> String {
     out
 }
 
-/// Returns the values of those known keys that are set by environment variables.
+/// Returns the value of each known key that is set by an environment variable.
 ///
 /// Service-link variables are ignored. For a Service named `rocketmq-http`, Kubernetes sets
 /// `ROCKETMQ_HTTP_PORT=tcp://10.0.0.1:80` in every pod of the namespace. Docker does the same for a
@@ -299,6 +307,8 @@ pub fn from_environment<'a>(
         .filter_map(|key| {
             let name = environment_name(key);
             let value = environment(&name)?;
+
+            // A `…_NAME` variable is a link only if the same alias also has a `…_PORT` link.
             let is_link = match name.rsplit_once('_') {
                 Some((_, "PORT")) => is_url(&value),
                 Some((alias, "NAME")) => {

@@ -20,7 +20,7 @@ const SHELLS: &[&str] = &["sh", "bash"];
 const WRAPPERS: &[&str] = &["nohup", "exec"];
 /// Commands that can be skipped, because our servers wait for their name servers, create their
 /// directories, and stay in the foreground by themselves.
-const NEEDLESS: &[&str] = &["sleep", "cd", "mkdir", "set", "echo", "tail", "wait"];
+const SKIPPABLE_COMMANDS: &[&str] = &["sleep", "cd", "mkdir", "set", "echo", "tail", "wait"];
 
 /// Why a command cannot start one of our programs. Each message includes the remedy.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -59,14 +59,14 @@ fn remedy(script: &str) -> &'static str {
 }
 
 /// Returns the entry of `names` that equals the file name of `word`.
-fn named(word: &OsStr, names: &[&'static str]) -> Option<&'static str> {
+fn match_file_name(word: &OsStr, names: &[&'static str]) -> Option<&'static str> {
     let name = Path::new(word).file_name()?;
     names.iter().copied().find(|candidate| name == *candidate)
 }
 
 /// The start script that this word names, with or without a directory.
 pub fn script(word: &OsStr) -> Option<&'static str> {
-    named(word, SCRIPTS)
+    match_file_name(word, SCRIPTS)
 }
 
 /// Strips shells and wrappers from a command line, and returns the rest, beginning with the start
@@ -84,20 +84,20 @@ pub fn unwrap(
 ) -> Result<Vec<OsString>, StartCommandError> {
     let is_named = |index: usize, names| {
         args.get(index)
-            .and_then(|word| named(word, names))
+            .and_then(|word| match_file_name(word, names))
             .is_some()
     };
     if is_named(0, SHELLS) {
-        from_script(&args, variable)
+        skip_to_script(&args, variable)
     } else if is_named(1, SHELLS) || is_named(1, WRAPPERS) || is_named(1, SCRIPTS) {
-        from_script(&args[1..], variable)
+        skip_to_script(&args[1..], variable)
     } else {
         Ok(args)
     }
 }
 
 /// Skips the shells and wrappers at the start of `words`, until it reaches a start script.
-fn from_script(
+fn skip_to_script(
     words: &[OsString],
     variable: &impl Fn(&str) -> Option<String>,
 ) -> Result<Vec<OsString>, StartCommandError> {
@@ -110,7 +110,10 @@ fn from_script(
     if script(first).is_some() {
         return Ok(words.to_vec());
     }
-    if named(first, SHELLS).or(named(first, WRAPPERS)).is_none() {
+    if match_file_name(first, SHELLS)
+        .or(match_file_name(first, WRAPPERS))
+        .is_none()
+    {
         return Err(needs_shell());
     }
 
@@ -122,11 +125,14 @@ fn from_script(
     match &rest[flags.count()..] {
         [] => Err(needs_shell()),
         [text, ..] if has_c_flag => from_shell_text(&text.to_string_lossy(), variable),
-        command => from_script(command, variable),
+        command => skip_to_script(command, variable),
     }
 }
 
 /// Finds the only start script in the text of a `sh -c` command, and returns it with its arguments.
+///
+/// Commands in [`SKIPPABLE_COMMANDS`], such as `sleep`, are skipped. Any other command needs a
+/// real shell, and is an error.
 fn from_shell_text(
     text: &str,
     variable: &impl Fn(&str) -> Option<String>,
@@ -134,7 +140,8 @@ fn from_shell_text(
     let needs_shell = |part: &str| StartCommandError::NeedsShell(part.trim().to_owned());
     let mut start_command = None;
     let mut first_skipped = None;
-    for command in commands(text) {
+
+    for command in split_commands(text) {
         let has_substitution = command.contains("$(") || command.contains('`');
         if has_substitution {
             return Err(needs_shell(command));
@@ -144,18 +151,21 @@ fn from_shell_text(
         let Some(program) = words.first() else {
             continue;
         };
-        if NEEDLESS.contains(&program.as_str()) && !command.contains('>') {
+        // A command that redirects its output may write a file, so it cannot be skipped.
+        let has_redirection = command.contains('>');
+        if SKIPPABLE_COMMANDS.contains(&program.as_str()) && !has_redirection {
             first_skipped = first_skipped.or(Some(command));
             continue;
         }
 
-        // A line continuation leaves an empty word.
+        // This command must be the start script. Drop the empty words that line continuations
+        // leave, and expand the variables.
         let expanded_words: Vec<OsString> = words
             .iter()
             .filter(|word| !word.is_empty())
             .map(|word| expand(word, variable).into())
             .collect();
-        let script_words = from_script(&expanded_words, variable)?;
+        let script_words = skip_to_script(&expanded_words, variable)?;
         if start_command.is_some() {
             return Err(StartCommandError::SeveralPrograms);
         }
@@ -163,7 +173,9 @@ fn from_shell_text(
     }
 
     let script_words = start_command.ok_or_else(|| needs_shell(text))?;
-    // Unlike a server, mqadmin may depend on a skipped command, such as a `sleep`.
+
+    // Unlike a server, mqadmin may depend on a skipped command, such as a `sleep` that waits for
+    // the broker. So for mqadmin, a skipped command is an error.
     if let Some(command) = first_skipped
         && script(&script_words[0]) == Some("mqadmin")
     {
@@ -173,17 +185,19 @@ fn from_shell_text(
 }
 
 /// Splits a shell script at the operators between its commands.
-fn commands(text: &str) -> Vec<&str> {
+fn split_commands(text: &str) -> Vec<&str> {
     let mut commands = Vec::new();
     let mut start = 0;
-    let mut quote = None;
+    let mut open_quote = None;
     let mut previous = ' ';
 
     for (index, character) in text.char_indices() {
-        match (quote, character) {
+        match (open_quote, character) {
+            // An escaped character has no special meaning.
             _ if previous == '\\' => {}
-            (None, '\'' | '"') => quote = Some(character),
-            (Some(open), _) if open == character => quote = None,
+            (None, '\'' | '"') => open_quote = Some(character),
+            (Some(open), _) if open == character => open_quote = None,
+            // The `&` in a redirection such as `2>&1` does not end the command.
             (None, '&') if previous == '>' => {}
             (None, ';' | '&' | '|' | '\n') => {
                 commands.push(&text[start..index]);

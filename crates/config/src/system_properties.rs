@@ -62,8 +62,8 @@ pub enum JvmOptionsError {
 pub struct JvmSystemProperties(BTreeMap<String, String>);
 
 impl JvmSystemProperties {
-    /// Reads the [`VARIABLES`]. Also returns a warning for each one that has options without
-    /// effect.
+    /// Reads the properties from the [`VARIABLES`], which `variable` looks up by name. Also returns
+    /// a warning for each variable that contains options without effect.
     ///
     /// # Errors
     ///
@@ -106,7 +106,8 @@ impl JvmSystemProperties {
         }
     }
 
-    /// Records one JVM option. Returns whether it has an effect here.
+    /// Records one JVM option, and returns whether it has an effect here: only `-Dname=value` with
+    /// a known name does. `source` says where the option was set, for the error message.
     pub(crate) fn add(
         &mut self,
         source: &'static str,
@@ -120,6 +121,8 @@ impl JvmSystemProperties {
         };
 
         let (name, value) = property.split_once('=').unwrap_or((property, ""));
+
+        // The JDK's TLS properties are aliases for upstream's.
         let name = match name {
             "jdk.tls.server.protocols" => "tls.protocols",
             "jdk.tls.server.cipherSuites" => "tls.ciphers",
@@ -156,7 +159,7 @@ impl JvmSystemProperties {
             .or_else(|| std::env::var(name).ok())
     }
 
-    /// The options for the TLS settings.
+    /// The names and values of all `tls.*` properties.
     pub fn tls(&self) -> Vec<(String, String)> {
         self.0
             .clone()
@@ -180,8 +183,8 @@ fn split(text: &str) -> Option<Vec<String>> {
     )
 }
 
-/// Splits a word that contains several options, as upstream's scripts do. Such words come from YAML
-/// lists, and from quotes that no shell has removed.
+/// Splits a word that contains several options, as upstream's scripts do: each `-` after whitespace
+/// starts a new option. Such words come from YAML lists, and from quotes that no shell has removed.
 pub(crate) fn split_options(word: &str) -> Vec<&str> {
     let mut options = Vec::new();
     let mut rest = word.trim();

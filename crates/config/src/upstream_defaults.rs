@@ -1,5 +1,6 @@
-//! Upstream's keys that no other table has, with their defaults in 4.9.7, 5.3.3 and 5.5.0. After a
-//! change by request, Apache's broker writes all of them into its file.
+//! The keys of upstream's broker that none of this crate's other key tables lists, with their
+//! defaults in 4.9.7, 5.3.3 and 5.5.0. They can appear in a `broker.conf` although nobody set them,
+//! because Apache's broker writes all keys into its file when a request changes its config.
 
 /// `(key, default)`. A key whose default differs between the versions has several rows.
 pub(crate) const UPSTREAM_DEFAULTS: &[(&str, &str)] = &[

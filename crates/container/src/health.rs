@@ -29,22 +29,26 @@ struct Status {
     verdict: String,
 }
 
-/// Answers health checks with the result of `probe` until the process ends. `name_server` is what
-/// [`name_server`] returns in other processes of the container.
+/// Starts a thread that answers health checks with the result of `probe` until the process ends.
+/// Each answer also carries the `name_server` address, which other processes of the container read
+/// with [`name_server`].
 ///
 /// Does nothing outside of our images, or in a process of `docker exec`.
 pub fn serve<E: Display>(
     name_server: Option<String>,
     probe: impl Fn() -> Result<(), E> + Send + 'static,
 ) {
-    // Both the first process and a process of `docker exec` have their parent outside of the
-    // container. Only the process id tells them apart.
+    // `getppid` returns `None` if the parent is outside of the container, which identifies a
+    // process of `docker exec`. The container's first process has no visible parent either, so it
+    // is recognized by its id.
     let is_main_process = std::process::id() == 1 || rustix::process::getppid().is_some();
     if !crate::is_in_image() || !is_main_process {
         return;
     }
 
     let name_server = name_server.unwrap_or_default();
+
+    // An answer has two lines: the name server and the verdict.
     let answer_checks = move |listener: UnixListener| {
         for stream in listener.incoming() {
             let Ok(mut stream) = stream else {
@@ -75,7 +79,7 @@ pub fn serve<E: Display>(
 /// Queries the container's main process and prints its answer. The exit code is 0 if the server is
 /// healthy, and 1 otherwise.
 pub fn check() -> ExitCode {
-    let verdict = match ask() {
+    let verdict = match query_status() {
         Ok(status) => status.verdict,
         Err(_) if !crate::is_in_image() => {
             format!("{OPTION} works only in the images: request /readyz from httpPort")
@@ -93,11 +97,12 @@ pub fn check() -> ExitCode {
 
 /// The name server that runs in this container, as `host:port`.
 pub fn name_server() -> Option<String> {
-    let status = crate::is_in_image().then(ask)?.ok()?;
+    let status = crate::is_in_image().then(query_status)?.ok()?;
     Some(status.name_server).filter(|address| !address.is_empty())
 }
 
-fn ask() -> io::Result<Status> {
+/// Reads the status from the socket of the container's main process.
+fn query_status() -> io::Result<Status> {
     let mut stream = UnixStream::connect_addr(&address()?)?;
     stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
     let mut answer = String::new();

@@ -56,7 +56,7 @@ fn is_installation(path: &Path) -> bool {
 /// installation's `bin` directory.
 pub fn resolve(path: PathBuf) -> PathBuf {
     let from_bin = |installation: PathBuf| match path.strip_prefix("..") {
-        // Resolve `..` here, because `bin` may not exist.
+        // Resolve `..` ourselves: the file system would need `bin` to exist, and it may not.
         Ok(rest) => installation.join(rest),
         Err(_) => installation.join("bin").join(&path),
     };
@@ -77,6 +77,11 @@ pub fn sample_broker_config(path: &Path) -> Option<[(&'static str, &'static str)
     sample(path.to_str()?)
 }
 
+/// Returns the settings of the sample at `path`, or `None` if Apache's image has no such sample.
+///
+/// The samples are in the installation's `conf` directory, and are named like
+/// `2m-2s-sync/broker-a.properties` for a master and `2m-2s-sync/broker-a-s.properties` for its
+/// slave.
 fn sample(path: &str) -> Option<[(&'static str, &'static str); 4]> {
     let (installation, file) = path.rsplit_once("/conf/")?;
     let aliases = ["..", "$ROCKETMQ_HOME", "${ROCKETMQ_HOME}"];
@@ -86,6 +91,7 @@ fn sample(path: &str) -> Option<[(&'static str, &'static str); 4]> {
         return None;
     }
 
+    // The default `broker.conf` has the same settings as the first master without slaves.
     let (mode, file_name) = match file {
         "broker.conf" => ("2m-noslave", "broker-a.properties"),
         _ => file.split_once('/')?,

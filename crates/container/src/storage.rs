@@ -23,6 +23,8 @@ pub struct UnwritablePath {
 /// the path is used.
 pub fn check_writable(path: &Path) -> Result<(), UnwritablePath> {
     let path = absolute(path);
+
+    // If `path` does not exist yet, what matters is the directory in which it would be created.
     let Some((existing_ancestor, metadata)) = path
         .ancestors()
         .find_map(|path| Some((path, path.metadata().ok()?)))
@@ -31,7 +33,7 @@ pub fn check_writable(path: &Path) -> Result<(), UnwritablePath> {
     };
 
     let user = rustix::process::getuid().as_raw();
-    let cause = format!(
+    let ownership = format!(
         "{} has the owner {} and the mode {:o}",
         existing_ancestor.display(),
         metadata.uid(),
@@ -43,10 +45,10 @@ pub fn check_writable(path: &Path) -> Result<(), UnwritablePath> {
         (Err(Errno::ROFS), true) => "it is read-only. Mount a writable volume there".to_owned(),
         (Err(Errno::ROFS), false) => "it is read-only. Choose another directory".to_owned(),
         (Err(Errno::ACCESS), true) => format!(
-            "{cause}. Mount a directory of the host there after `chown -R {user} DIRECTORY`, or a tmpfs with `uid={user}`. A new named volume works with the image's own user"
+            "{ownership}. Mount a directory of the host there after `chown -R {user} DIRECTORY`, or a tmpfs with `uid={user}`. A new named volume works with the image's own user"
         ),
         (Err(Errno::ACCESS), false) => {
-            format!("{cause}. Change the owner or the mode, or choose another directory")
+            format!("{ownership}. Change the owner or the mode, or choose another directory")
         }
         _ => return Ok(()),
     };

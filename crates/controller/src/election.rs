@@ -4,8 +4,9 @@
 //! returns, and only then sends [`Controller::response`]. While the outcome of a change is unknown,
 //! no heartbeat of its group may be answered.
 //!
-//! In synchronous mode, safety depends only on the in-sync set. Timeouts only decide when an
-//! election takes place.
+//! In synchronous mode, no acknowledged message is lost as long as the winner comes from the
+//! in-sync set. Timeouts decide only when an election takes place, so safety does not depend on
+//! them.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,9 +25,9 @@ const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A master that is silent for this many election timeouts is replaced even if its slaves still
 /// reach it, because it cannot register with the name servers either.
 const CUT_OFF_TIMEOUTS: u32 = 2;
-/// A forced election skips this many epochs and versions if a member has not reported, because that
-/// member may have seen newer ones that the name servers have lost. Compare `--bump-revision` of
-/// etcd's restore.
+/// A forced election skips this many epochs and versions if a member has not reported. That member
+/// may have seen newer ones, which the name servers have lost, and the new ones must exceed those
+/// too. Compare `--bump-revision` of etcd's restore.
 const FORCED_ELECTION_GAP: u64 = 100_000;
 /// Maximum length of a name or an address in a heartbeat.
 const MAX_TEXT_BYTES: usize = 300;
@@ -179,7 +180,8 @@ impl Controller {
         }
     }
 
-    /// Records a heartbeat that arrived on `connection`, and returns the id of its member.
+    /// Records a heartbeat that arrived on `connection` as the session of its member, and returns
+    /// the member's id. If the heartbeat has the id 0, an id is assigned here.
     ///
     /// # Errors
     ///
@@ -192,7 +194,7 @@ impl Controller {
         now: Duration,
     ) -> Result<ReplicaId, HeartbeatRejectionReason> {
         check_limits(&report)?;
-        let row = table.get(&report.broker_name);
+        let committed_state = table.get(&report.broker_name);
         self.make_room_for_group(table, &report.broker_name, now)?;
 
         // Forget silent members, unless the committed state lists them.
@@ -201,18 +203,23 @@ impl Controller {
             .entry(report.broker_name.clone())
             .or_default()
             .replicas;
-        let is_listed = |id: &ReplicaId| row.is_some_and(|row| row.members.contains_key(id));
+        let is_listed = |id: &ReplicaId| {
+            committed_state.is_some_and(|committed_state| committed_state.members.contains_key(id))
+        };
         members.retain(|id, member| is_listed(id) || !member.is_silent(now));
-        check_cluster(row, members, &report.cluster)?;
+        check_cluster(committed_state, members, &report.cluster)?;
 
-        let mut addresses_by_id = row.map(|row| row.members.clone()).unwrap_or_default();
+        // Collect all known members. A session's addresses are newer than the committed ones.
+        let mut addresses_by_id = committed_state
+            .map(|committed_state| committed_state.members.clone())
+            .unwrap_or_default();
         for (id, member) in members.iter() {
             addresses_by_id.insert(*id, member.last_heartbeat.addresses.clone());
         }
 
         // A member without an id gets the one that its addresses had before, or else the next one.
-        let has_assigned_id = report.id == 0;
-        if has_assigned_id {
+        let needs_assigned_id = report.id == 0;
+        if needs_assigned_id {
             let previous_entry = addresses_by_id
                 .iter()
                 .find(|(_, addresses)| **addresses == report.addresses);
@@ -222,6 +229,8 @@ impl Controller {
             };
         }
 
+        // Decide whether this heartbeat may replace the session that holds the id, or add a new
+        // one.
         let id = report.id;
         let is_same_process =
             |old: &ReplicaHeartbeatSession| old.last_heartbeat.session == report.session;
@@ -232,7 +241,7 @@ impl Controller {
             // Until the committed state lists an assigned id, a member with a configured or stored
             // id may take it over.
             Some(old)
-                if old.is_id_assigned_by_controller && !has_assigned_id && !is_listed(&id) => {}
+                if old.is_id_assigned_by_controller && !needs_assigned_id && !is_listed(&id) => {}
             Some(old) if !is_same_process(old) && old.is_alive(now) => {
                 let address = old.last_heartbeat.addresses.for_brokers.clone();
                 return Err(HeartbeatRejectionReason::DuplicateId { id, address });
@@ -247,7 +256,7 @@ impl Controller {
             last_heartbeat: report,
             connection_id: Some(connection),
             last_heartbeat_at: now,
-            is_id_assigned_by_controller: has_assigned_id,
+            is_id_assigned_by_controller: needs_assigned_id,
         };
         members.insert(id, session);
         Ok(id)
@@ -303,8 +312,8 @@ impl Controller {
         }
     }
 
-    /// Returns the change of state that the heartbeats of a group call for, if any. `now_ms` is the
-    /// Unix time in milliseconds.
+    /// Returns the change of state that the heartbeats of a group call for, if any: an election, or
+    /// else an update of its members and in-sync set. `now_ms` is the Unix time in milliseconds.
     pub fn decide(
         &self,
         table: &BrokerGroupStateTable,
@@ -315,9 +324,9 @@ impl Controller {
         let view = self.view(table, group, now);
         let next = match view.winner() {
             Some((winner, reason)) => view.elect(winner, reason, now_ms),
-            None => view.update(view.row()?)?,
+            None => view.updated_state(view.current_state()?)?,
         };
-        Some(view.change(Some(next)))
+        Some(view.change_to(Some(next)))
     }
 
     /// The response to a heartbeat of this member.
@@ -331,10 +340,12 @@ impl Controller {
         let view = self.view(table, group, now);
         ReplicaHeartbeatResponse {
             id,
-            state: view.row().cloned(),
-            successor: view.row().and_then(|row| view.successor(row)),
-            has_candidate: view.row().is_some_and(|row| view.has_candidate(row)),
-            is_master_cut_off: view.row().is_some_and(|row| {
+            state: view.current_state().cloned(),
+            successor: view.current_state().and_then(|row| view.successor(row)),
+            has_candidate: view
+                .current_state()
+                .is_some_and(|row| view.has_candidate(row)),
+            is_master_cut_off: view.current_state().is_some_and(|row| {
                 view.master_silence(row) >= row.election_timeout.duration() * CUT_OFF_TIMEOUTS
                     && view.has_candidate(row)
             }),
@@ -342,7 +353,7 @@ impl Controller {
         }
     }
 
-    /// The status of all groups.
+    /// The status of all groups that have a committed state or a live member.
     pub fn status(
         &self,
         table: &BrokerGroupStateTable,
@@ -353,10 +364,12 @@ impl Controller {
 
         let group_status = |name: &String| {
             let view = self.view(table, name, now);
+
+            // A group without a committed state or a live member has no cluster, and is left out.
             let cluster = view
                 .committed_state
                 .map(|row| &row.cluster)
-                .or_else(|| view.alive().next().map(|report| &report.cluster))?;
+                .or_else(|| view.live_heartbeats().next().map(|report| &report.cluster))?;
 
             let liveness = |member: &ReplicaHeartbeatSession| ReplicaLiveness {
                 is_alive: member.is_alive(now),
@@ -376,12 +389,16 @@ impl Controller {
     }
 
     /// Promotes `target` to master or, without a target, the best member that is not the master
-    /// now. If the master is running, it hands over and nothing is lost.
+    /// now.
+    ///
+    /// An eligible member (see `is_eligible`) takes over without loss, and the caller only has to
+    /// wait. Any other member needs a forced election, which the caller must commit. `now` is on
+    /// the monotonic clock, and `now_ms` is the Unix time in milliseconds.
     ///
     /// # Errors
     ///
-    /// If the member is not running or not in sync. `accept_loss` overrides the latter while the
-    /// group has no master.
+    /// If the group is unknown, or the member is not running, cannot serve as master, or is not
+    /// eligible. `accept_loss` overrides the last condition while the group has no working master.
     pub fn promote(
         &mut self,
         table: &BrokerGroupStateTable,
@@ -395,18 +412,20 @@ impl Controller {
             return Err(ControllerAdminError::UnknownGroup(group.to_owned()));
         }
 
-        // Choose the member to promote.
-        let row = view.row();
-        let master = row.and_then(|row| view.master(row));
-        let is_eligible =
-            |report: &ReplicaHeartbeat| row.is_some_and(|row| is_eligible(row, report));
+        // Choose the member to promote. Without a target, prefer an eligible member, then one that
+        // can serve as master, then the most complete log.
+        let group_state = view.current_state();
+        let master = group_state.and_then(|group_state| view.master(group_state));
+        let is_eligible = |report: &ReplicaHeartbeat| {
+            group_state.is_some_and(|group_state| is_eligible(group_state, report))
+        };
         let report = match target {
             Some(id) => view
-                .alive()
+                .live_heartbeats()
                 .find(|report| report.id == id)
                 .ok_or(ControllerAdminError::NotAlive(id))?,
             None => view
-                .alive()
+                .live_heartbeats()
                 .filter(|report| master.is_none_or(|master| master.id != report.id))
                 .max_by_key(|r| (is_eligible(r), r.may_lead, view.log_rank(r)))
                 .ok_or(ControllerAdminError::NoSuccessor)?,
@@ -420,13 +439,13 @@ impl Controller {
             return Err(ControllerAdminError::MayNotLead(id));
         }
 
-        // An in-sync member takes over by a switchover, which the next heartbeats carry out.
-        if let Some(row) = row
+        // An eligible member takes over by a switchover, which the next heartbeats carry out.
+        if let Some(group_state) = group_state
             && is_eligible(report)
         {
             let request = PendingMasterSwitchover {
                 successor: id,
-                master_epoch: row.epoch,
+                master_epoch: group_state.epoch,
                 deadline: now + SWITCHOVER_TIMEOUT,
             };
             self.broker_groups
@@ -448,14 +467,18 @@ impl Controller {
             return Err(ControllerAdminError::WouldLose { id, loss });
         }
 
+        // A member that has not reported may have seen a higher epoch and version than we know of.
+        // Skip far ahead, so that it does not take the new state for a stale one.
         let mut next = view.elect(report, ElectionReason::Forced, now_ms);
         let has_reported = |id| view.sessions.replicas.contains_key(id);
-        if !row.is_some_and(|row| row.members.keys().all(has_reported)) {
+        let have_all_reported =
+            group_state.is_some_and(|group_state| group_state.members.keys().all(has_reported));
+        if !have_all_reported {
             next.epoch += FORCED_ELECTION_GAP;
             next.version += FORCED_ELECTION_GAP;
         }
         Ok(MasterPromotionOutcome::Forced(
-            Box::new(view.change(Some(next))),
+            Box::new(view.change_to(Some(next))),
             loss,
         ))
     }
@@ -477,7 +500,7 @@ impl Controller {
         let unknown_group = || ControllerAdminError::UnknownGroup(group.to_owned());
         let mut next = view.committed_state.ok_or_else(unknown_group)?.clone();
 
-        let mut running_ids = view.alive().map(|report| report.id);
+        let mut running_ids = view.live_heartbeats().map(|report| report.id);
         let running_member = running_ids.find(|id| members.is_empty() || members.contains(id));
         let in_sync_member = members.iter().copied().find(|id| next.in_sync.contains(id));
         if let Some(id) = running_member.or(in_sync_member) {
@@ -486,7 +509,7 @@ impl Controller {
 
         next.members.retain(|id, _| !members.contains(id));
         next.version += 1;
-        Ok(view.change((!members.is_empty()).then_some(next)))
+        Ok(view.change_to((!members.is_empty()).then_some(next)))
     }
 }
 
@@ -532,7 +555,8 @@ fn check_limits(report: &ReplicaHeartbeat) -> Result<(), HeartbeatRejectionReaso
     }
 }
 
-/// Whether the member has every message that the group has confirmed.
+/// Whether the member can be elected without losing a confirmed message: it is in the in-sync set,
+/// is sure to have lost nothing, and has the group's log.
 fn is_eligible(row: &BrokerGroupState, report: &ReplicaHeartbeat) -> bool {
     row.in_sync.contains(&report.id) && report.is_trusted && report.log_id == Some(row.log_id)
 }
@@ -547,7 +571,8 @@ struct BrokerGroupElectionView<'a> {
 }
 
 impl<'a> BrokerGroupElectionView<'a> {
-    fn alive(&self) -> impl Iterator<Item = &'a ReplicaHeartbeat> + use<'a> {
+    /// The last heartbeats of the members that are alive.
+    fn live_heartbeats(&self) -> impl Iterator<Item = &'a ReplicaHeartbeat> + use<'a> {
         let members = self.sessions.replicas.values();
         let now = self.now;
         members
@@ -555,25 +580,29 @@ impl<'a> BrokerGroupElectionView<'a> {
             .map(|m| &m.last_heartbeat)
     }
 
-    /// The committed state, unless a live member has seen a newer one. That happens when the name
-    /// servers were restored from old volumes.
-    fn row(&self) -> Option<&'a BrokerGroupState> {
+    /// The committed state, or `None` if there is none or it is outdated. It is outdated if a live
+    /// member has seen a newer state, which happens when the name servers were restored from old
+    /// volumes.
+    fn current_state(&self) -> Option<&'a BrokerGroupState> {
         self.committed_state.filter(|row| {
-            !self.alive().any(|report| {
+            !self.live_heartbeats().any(|report| {
                 report.log_id == Some(row.log_id)
                     && (report.seen_epoch > row.epoch || report.seen_state_version > row.version)
             })
         })
     }
 
-    /// The last heartbeat of the master in `row`, if that master is running and has not resigned.
+    /// The last heartbeat of the master in `current_state`, if that master is running and has not
+    /// resigned.
     fn master(&self, row: &BrokerGroupState) -> Option<&'a ReplicaHeartbeat> {
-        let report = self.alive().find(|report| report.id == row.master)?;
-        self.vacancy(row).is_none().then_some(report)
+        let report = self
+            .live_heartbeats()
+            .find(|report| report.id == row.master)?;
+        self.vacancy_reason(row).is_none().then_some(report)
     }
 
     /// Returns the reason if the master is known to have stopped serving in this epoch.
-    fn vacancy(&self, row: &BrokerGroupState) -> Option<ElectionReason> {
+    fn vacancy_reason(&self, row: &BrokerGroupState) -> Option<ElectionReason> {
         let report = &self.sessions.replicas.get(&row.master)?.last_heartbeat;
         if report.session != row.master_session {
             return Some(ElectionReason::MasterRestarted);
@@ -585,17 +614,23 @@ impl<'a> BrokerGroupElectionView<'a> {
     /// Whether the only eligible member is unable to serve as master, so that no other member can
     /// catch up.
     fn is_master_stuck(&self) -> bool {
-        self.row().is_some_and(|row| {
-            let may_succeed = |r: &ReplicaHeartbeat| {
-                r.activity == ReplicaActivityInEpoch::Following || r.may_lead && is_eligible(row, r)
+        self.current_state().is_some_and(|row| {
+            let could_take_over = |report: &ReplicaHeartbeat| {
+                report.activity == ReplicaActivityInEpoch::Following
+                    || report.may_lead && is_eligible(row, report)
             };
-            row.election.reason == ElectionReason::MasterResigned
-                && row.election.previous_master == Some(row.master)
+
+            // The master resigned, and was elected again for lack of a successor.
+            let was_reelected = row.election.reason == ElectionReason::MasterResigned
+                && row.election.previous_master == Some(row.master);
+            was_reelected
                 && self.master(row).is_some_and(|master| !master.may_lead)
-                && !self.alive().any(may_succeed)
+                && !self.live_heartbeats().any(could_take_over)
         })
     }
 
+    /// How long this leader has not heard from the master. Without any heartbeat from the master,
+    /// the silence began when this leader took office.
     fn master_silence(&self, row: &BrokerGroupState) -> Duration {
         let master = self.sessions.replicas.get(&row.master);
         let heard_at = master.map_or(self.controller_leader_since, |master| {
@@ -617,15 +652,18 @@ impl<'a> BrokerGroupElectionView<'a> {
             }
     }
 
+    /// The successor in a switchover that was requested in this epoch and has not timed out.
     fn requested_successor(&self, row: &BrokerGroupState) -> Option<ReplicaId> {
         let is_current =
             |r: &PendingMasterSwitchover| r.master_epoch == row.epoch && self.now < r.deadline;
         Some(self.sessions.switchover.filter(is_current)?.successor)
     }
 
-    /// A sort key by which the member with the most complete log comes last.
+    /// A sort key that is greatest for the member with the most complete log. The lower id wins a
+    /// tie.
     fn log_rank(&self, report: &ReplicaHeartbeat) -> impl Ord + use<> {
-        // A master goes on appending, so its report may be older than that of its slave.
+        // A master ranks above the slaves of its epoch whatever the offsets: it goes on appending,
+        // so a slave's newer heartbeat may report a longer log than the master's.
         let is_leading = report.activity == ReplicaActivityInEpoch::Leading;
         let epoch = if is_leading {
             report.seen_epoch
@@ -638,47 +676,61 @@ impl<'a> BrokerGroupElectionView<'a> {
     }
 
     /// How many members must still report before logs can be compared.
-    fn missing_members(&self) -> usize {
-        let is_alive = |id: &ReplicaId| self.alive().any(|report| report.id == *id);
-        match self.row() {
+    fn missing_member_count(&self) -> usize {
+        let is_alive = |id: &ReplicaId| self.live_heartbeats().any(|report| report.id == *id);
+        match self.current_state() {
             Some(row) => row.members.keys().filter(|id| !is_alive(id)).count(),
             None => {
-                let expected = self.alive().map(|report| report.replicas).max();
-                expected.unwrap_or(1).saturating_sub(self.alive().count())
+                let expected = self.live_heartbeats().map(|report| report.replicas).max();
+                expected
+                    .unwrap_or(1)
+                    .saturating_sub(self.live_heartbeats().count())
             }
         }
     }
 
     /// Whether members have logs of different origin, whose epochs and lengths cannot be compared.
     fn has_several_logs(&self) -> bool {
-        let with_data = self.alive().filter(|report| report.max_phy_offset > 0);
+        let with_data = self
+            .live_heartbeats()
+            .filter(|report| report.max_phy_offset > 0);
         let ids: BTreeSet<_> = with_data.map(|report| report.log_id).collect();
         ids.len() > 1
     }
 
     /// Returns the member to elect now and the reason, or `None` if no election is due or possible.
     fn winner(&self) -> Option<(&'a ReplicaHeartbeat, ElectionReason)> {
+        // The fallback when no member is known to have all confirmed messages. It needs every
+        // member's report, and logs of the same origin, so that the logs can be compared.
         let elect_longest_log = |reason| {
-            let best = self.alive().max_by_key(|report| self.log_rank(report))?;
-            (self.missing_members() == 0 && !self.has_several_logs()).then_some((best, reason))
+            let best = self
+                .live_heartbeats()
+                .max_by_key(|report| self.log_rank(report))?;
+            (self.missing_member_count() == 0 && !self.has_several_logs()).then_some((best, reason))
         };
-        let Some(row) = self.row() else {
+
+        // A group without a current state gets its first master.
+        let Some(row) = self.current_state() else {
             return elect_longest_log(ElectionReason::Created);
         };
 
-        // Prefer an eligible member, whose election loses no confirmed message.
-        let vacancy = self.vacancy(row);
+        // Prefer an eligible member, whose election loses no confirmed message. It is a candidate
+        // only if the master is known to have stopped serving (`vacancy_reason`), or if both it and
+        // the controller have lost the master.
+        let vacancy = self.vacancy_reason(row);
         let requested_id = self.requested_successor(row);
         let has_resigned = vacancy == Some(ElectionReason::MasterResigned);
         let is_following =
             |report: &ReplicaHeartbeat| report.activity == ReplicaActivityInEpoch::Following;
         let best = self
-            .alive()
+            .live_heartbeats()
             .filter(|report| is_eligible(row, report))
             .filter(|report| vacancy.is_some() || self.has_lost_master(row, report))
             .max_by_key(|report| {
                 let is_not_resigning = !has_resigned || report.id != row.master;
                 let is_requested = requested_id == Some(report.id);
+
+                // The criteria, most important first.
                 (
                     report.may_lead,
                     is_requested,
@@ -688,12 +740,15 @@ impl<'a> BrokerGroupElectionView<'a> {
             });
 
         match (best, vacancy) {
+            // The master has resigned in favour of the successor that was requested.
             (Some(best), _) if has_resigned && requested_id == Some(best.id) => {
                 Some((best, ElectionReason::Requested))
             }
             (Some(best), _) => Some((best, vacancy.unwrap_or(ElectionReason::MasterLost))),
-            // The log of a slave that still follows may be longer than it has reported.
-            (None, Some(_)) if !self.alive().any(is_following) => {
+            // The master has stopped serving and no member is eligible, so fall back to the longest
+            // log. Wait until no slave follows any more: a follower's log may be longer than it has
+            // reported.
+            (None, Some(_)) if !self.live_heartbeats().any(is_following) => {
                 elect_longest_log(ElectionReason::LongestLog)
             }
             (None, _) => None,
@@ -724,28 +779,35 @@ impl<'a> BrokerGroupElectionView<'a> {
             .map(|report| report.seen_state_version)
             .fold(committed_version, u64::max);
 
-        // A clean election keeps the in-sync set, and marks its dead or ineligible members as
-        // leaving.
+        // After a clean election, whose winner has all confirmed messages, the in-sync set is kept,
+        // and its dead or ineligible members are marked as leaving. After any other election, only
+        // the winner is in sync.
         let mut in_sync = BTreeSet::from([winner.id]);
         let mut leaving_in_sync = BTreeSet::new();
-        if let Some(row) = self.row()
+        if let Some(row) = self.current_state()
             && reason.is_clean()
         {
-            let stays = |id: &ReplicaId| self.alive().any(|r| r.id == *id && is_eligible(row, r));
+            let stays = |id: &ReplicaId| {
+                self.live_heartbeats()
+                    .any(|r| r.id == *id && is_eligible(row, r))
+            };
             in_sync.extend(&row.in_sync);
             leaving_in_sync.extend(row.in_sync.iter().filter(|id| !stays(id)));
         }
 
+        // Keep all committed members, and add or update the live ones.
         let mut members = self
             .committed_state
             .map(|r| r.members.clone())
             .unwrap_or_default();
-        members.extend(self.alive().map(|r| (r.id, r.addresses.clone())));
+        members.extend(self.live_heartbeats().map(|r| (r.id, r.addresses.clone())));
 
         BrokerGroupState {
             cluster: winner.cluster.clone(),
             broker_name: self.broker_name.to_owned(),
             version: highest_version + 1,
+            // A winner whose store was never part of a group starts a new log, with its random
+            // session number as the id.
             log_id: winner.log_id.unwrap_or(winner.session),
             epoch: highest_epoch + 1,
             master: winner.id,
@@ -762,12 +824,12 @@ impl<'a> BrokerGroupElectionView<'a> {
         }
     }
 
-    /// Returns the next version of `row`, with the current members and the master's proposed
-    /// in-sync set, or `None` if there is nothing to commit.
-    fn update(&self, row: &BrokerGroupState) -> Option<BrokerGroupState> {
+    /// Returns the next version of `current_state`, with the current members and the master's
+    /// proposed in-sync set, or `None` if there is nothing to commit.
+    fn updated_state(&self, row: &BrokerGroupState) -> Option<BrokerGroupState> {
         let mut next = row.clone();
         next.members
-            .extend(self.alive().map(|r| (r.id, r.addresses.clone())));
+            .extend(self.live_heartbeats().map(|r| (r.id, r.addresses.clone())));
 
         // Accept a proposal only from a master that has seen the current version.
         let master = self
@@ -781,7 +843,8 @@ impl<'a> BrokerGroupElectionView<'a> {
             next.leaving_in_sync.clear();
         }
 
-        // After a power cut, a group must not wait for members that were removed or replaced.
+        // Drop a member that was removed or replaced. Otherwise an election by the longest log, for
+        // example after a power cut, would wait forever for that member's report.
         if let Some(master) = master
             && let Some(id) = self.surplus_member(&next, master.replicas.max(1))
         {
@@ -803,7 +866,7 @@ impl<'a> BrokerGroupElectionView<'a> {
             return None;
         }
 
-        let is_alive = |id: &ReplicaId| self.alive().any(|report| report.id == *id);
+        let is_alive = |id: &ReplicaId| self.live_heartbeats().any(|report| report.id == *id);
         let is_surplus = |id: &ReplicaId| !state.in_sync.contains(id) && !is_alive(id);
         let mut ids = state.members.keys().copied();
         if state.in_sync.len() >= replicas {
@@ -815,12 +878,14 @@ impl<'a> BrokerGroupElectionView<'a> {
         }
     }
 
-    /// The member in whose favour the master should resign, if any.
+    /// The member in whose favour the master should resign, if any: an eligible slave that follows
+    /// the master and can serve. The master hands over only if it cannot serve any longer, or if a
+    /// switchover to that slave was requested.
     fn successor(&self, row: &BrokerGroupState) -> Option<ReplicaId> {
         let master = self.master(row)?;
         let requested = self.requested_successor(row);
         let best = self
-            .alive()
+            .live_heartbeats()
             .filter(|r| is_eligible(row, r) && r.may_lead && r.id != master.id)
             .filter(|r| {
                 r.seen_epoch == row.epoch && r.activity == ReplicaActivityInEpoch::Following
@@ -831,23 +896,26 @@ impl<'a> BrokerGroupElectionView<'a> {
     }
 
     /// Whether this leader is so new that members may not have found it yet.
-    fn is_listening(&self, row: &BrokerGroupState) -> bool {
+    fn is_new_leader(&self, row: &BrokerGroupState) -> bool {
         self.now.saturating_sub(self.controller_leader_since) < row.election_timeout.duration()
     }
 
+    /// Whether an in-sync slave is alive and able to succeed the master, or may still report to
+    /// this new leader.
     fn has_candidate(&self, row: &BrokerGroupState) -> bool {
         let mut slaves = row.in_sync.iter().filter(|id| **id != row.master);
         slaves.any(|id| match self.sessions.replicas.get(id) {
             Some(slave) => slave.is_alive(self.now) && slave.last_heartbeat.may_lead,
-            None => self.is_listening(row),
+            None => self.is_new_leader(row),
         })
     }
 
+    /// Estimates the loss if the member that sent `report` is elected by force.
     fn estimated_loss(&self, report: &ReplicaHeartbeat) -> ForcedElectionLostBytes {
         let members = &self.sessions.replicas;
         let has_reported =
             |row: &BrokerGroupState| row.in_sync.iter().all(|id| members.contains_key(id));
-        if !self.row().is_some_and(has_reported) {
+        if !self.current_state().is_some_and(has_reported) {
             return ForcedElectionLostBytes(None);
         }
 
@@ -858,18 +926,22 @@ impl<'a> BrokerGroupElectionView<'a> {
         ForcedElectionLostBytes(longest_end.map(|end| end.saturating_sub(report.max_phy_offset)))
     }
 
-    /// Why the group has no master, and the remedy.
+    /// Describes why the group has no working master, and the remedy. Returns `None` if it has one,
+    /// or if the master may still report to this new leader.
     fn problem(&self) -> Option<String> {
         let name = self.broker_name;
-        let missing = protocol::wording::plural(self.missing_members(), "member");
+        let missing = protocol::wording::plural(self.missing_member_count(), "member");
         let remedy = format!("or accept a loss with `rocketctl promote {name} --accept-loss`");
 
-        if self.has_several_logs() && self.row().is_none_or(|row| self.vacancy(row).is_some()) {
+        let needs_election = self
+            .current_state()
+            .is_none_or(|row| self.vacancy_reason(row).is_some());
+        if needs_election && self.has_several_logs() {
             return Some(format!(
                 "the members have logs of different origin, for example from a backup or from fixed roles: choose one with `rocketctl promote {name} --to MEMBER --accept-loss`"
             ));
         }
-        let Some(row) = self.row() else {
+        let Some(row) = self.current_state() else {
             return Some(format!(
                 "the first election needs all members, and lacks the report of {missing}: start them all, {remedy}"
             ));
@@ -883,25 +955,36 @@ impl<'a> BrokerGroupElectionView<'a> {
         }
 
         let may_still_report =
-            !self.sessions.replicas.contains_key(&row.master) && self.is_listening(row);
+            !self.sessions.replicas.contains_key(&row.master) && self.is_new_leader(row);
         if self.master(row).is_some() || may_still_report {
             return None;
         }
 
-        Some(if self.alive().any(|report| is_eligible(row, report)) {
-            format!("{master}, the master, does not reach the controller")
-        } else if self.alive().any(|report| row.in_sync.contains(&report.id)) {
-            format!(
-                "the running in-sync members may have lost data in a power cut or with their volumes, and the group lacks {missing}: start them all, {remedy}"
-            )
-        } else {
-            format!(
-                "{master}, the master, is gone, and no running member is in sync: start it, {remedy}"
-            )
-        })
+        // The master is missing, and no successor was elected. Either an eligible member has not
+        // lost the master yet, or the running in-sync members are not eligible, or none is running.
+        Some(
+            if self
+                .live_heartbeats()
+                .any(|report| is_eligible(row, report))
+            {
+                format!("{master}, the master, does not reach the controller")
+            } else if self
+                .live_heartbeats()
+                .any(|report| row.in_sync.contains(&report.id))
+            {
+                format!(
+                    "the running in-sync members may have lost data in a power cut or with their volumes, and the group lacks {missing}: start them all, {remedy}"
+                )
+            } else {
+                format!(
+                    "{master}, the master, is gone, and no running member is in sync: start it, {remedy}"
+                )
+            },
+        )
     }
 
-    fn change(&self, state: Option<BrokerGroupState>) -> GroupStateChange {
+    /// Returns the change that replaces the committed state with `state`; `None` deletes the group.
+    fn change_to(&self, state: Option<BrokerGroupState>) -> GroupStateChange {
         GroupStateChange {
             broker_name: self.broker_name.to_owned(),
             expected_version: self.committed_state.map(|row| row.version),

@@ -23,7 +23,8 @@ pub struct EpochHistoryParseError;
 pub struct MasterEpochHistory(Vec<MasterEpochStartOffset>);
 
 impl MasterEpochHistory {
-    /// Reads upstream's `epochFileCheckpoint` (`CheckpointFile`, `EpochFileCache`).
+    /// Parses upstream's `epochFileCheckpoint` (`CheckpointFile`, `EpochFileCache`): a line with
+    /// the number of epochs, a line with a checksum, and a line `epoch-start` for each epoch.
     ///
     /// # Errors
     ///
@@ -92,7 +93,8 @@ impl MasterEpochHistory {
         self.ranges(end).next_back().map_or(0, |(e, _)| e.epoch)
     }
 
-    /// Adds an epoch at the end of the log. Epochs without messages in `log` are dropped.
+    /// Begins `epoch` at the end of the log, whose retained offsets are `log`. Earlier epochs
+    /// without messages in that range are dropped.
     pub fn begin(&mut self, epoch: u64, log: std::ops::Range<u64>) {
         let has_messages =
             |(entry, end): &(MasterEpochStartOffset, u64)| *end > entry.start_offset.max(log.start);

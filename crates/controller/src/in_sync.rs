@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use protocol::controller::{ElectionTimeout, ReplicaId};
 
-/// The master starts waiting for a slave that lags by at most this much. Some lag must be allowed,
-/// because under load a slave never has the whole log.
+/// The master starts waiting for a slave outside of the in-sync set once it lags by at most this
+/// much. Some lag must be allowed, because under load a slave never has the whole log.
 const MAX_JOIN_LAG: Duration = Duration::from_millis(500);
 
 /// One replication connection of a slave.
@@ -40,7 +40,8 @@ struct SlaveProgress {
 }
 
 impl SlaveProgress {
-    fn is_within(&self, lag: Duration, now: Duration) -> bool {
+    /// Whether the slave is connected, and had caught up with the master less than `lag` ago.
+    fn lags_less_than(&self, lag: Duration, now: Duration) -> bool {
         let is_recent = |at| now.saturating_sub(at) < lag;
         !self.is_connection_closed && self.caught_up_at.is_some_and(is_recent)
     }
@@ -58,7 +59,8 @@ pub struct MasterWatermarks {
     pub min_replicas_acked_offset: u64,
     /// Whether enough members are in sync to accept sends.
     pub has_enough_in_sync_replicas: bool,
-    /// No other master can be elected before this time, unless this process ends.
+    /// No other master can be elected before this time, unless this process ends. `None` until the
+    /// first heartbeat is confirmed.
     pub master_lease_until: Option<Duration>,
 }
 
@@ -152,6 +154,7 @@ impl SyncStateSetTracker {
         connection
     }
 
+    /// The progress of the slave on `connection`, unless a newer connection has replaced it.
     fn slave(&mut self, connection: SlaveConnectionId) -> Option<&mut SlaveProgress> {
         let slave = self.slaves.get_mut(&connection.replica_id)?;
         (slave.connection_serial == connection.connection_serial).then_some(slave)
@@ -171,6 +174,9 @@ impl SyncStateSetTracker {
         };
 
         slave.acked_offset = position;
+
+        // Under load, a slave never reaches the current end of the log. Its lag is therefore
+        // measured against a target: an earlier end, which moves on once the slave has reached it.
         if position >= slave.catch_up_target_offset {
             let caught_up_at = if position >= end {
                 now
@@ -213,7 +219,12 @@ impl SyncStateSetTracker {
             .map(|(_, slave)| slave)
     }
 
-    /// Decides which slaves join or leave the in-sync set. Returns true if there is a new proposal.
+    /// Decides which slaves join or leave the in-sync set, and proposes the resulting set unless a
+    /// proposal is pending. Returns true if there is a new proposal.
+    ///
+    /// A slave enters the set in two steps. Once its lag is small, it is *joining*: the master
+    /// waits for its acknowledgements. Once it also has everything that was confirmed, it is
+    /// proposed.
     ///
     /// `hold_confirm` is called when the master starts waiting for a slave after having been alone.
     /// It must prevent later appends from being confirmed, and return the end of the log.
@@ -221,17 +232,20 @@ impl SyncStateSetTracker {
         let max_lag = self.election_timeout.duration();
         let was_alone = self.awaited().next().is_none();
 
-        // A slave starts joining within the strict `MAX_JOIN_LAG`, and may then lag up to
-        // `max_lag`.
+        // A slave outside of the set starts joining when its lag is below the strict
+        // `MAX_JOIN_LAG`, and stays joining as long as its lag is below `max_lag`.
         for (id, slave) in &mut self.slaves {
-            let lag = if slave.is_joining_sync_state_set {
+            let allowed_lag = if slave.is_joining_sync_state_set {
                 max_lag
             } else {
                 MAX_JOIN_LAG
             };
             slave.is_joining_sync_state_set =
-                !self.committed_set.contains(id) && slave.is_within(lag, now);
+                !self.committed_set.contains(id) && slave.lags_less_than(allowed_lag, now);
         }
+
+        // A master that was alone has confirmed its whole log without updating `confirm_offset`.
+        // Update it now, so that the joining slave must reach that end before it is proposed.
         if was_alone && self.awaited().next().is_some() {
             self.confirm_offset = self.confirm_offset.max(hold_confirm());
         }
@@ -241,11 +255,12 @@ impl SyncStateSetTracker {
             return false;
         }
 
+        // Propose the master and all members and joined slaves that keep up, if that is a change.
         let belongs_in_set = |id, slave: &SlaveProgress| {
             let is_member = self.committed_set.contains(id);
             let has_joined =
                 slave.is_joining_sync_state_set && slave.acked_offset >= self.confirm_offset;
-            slave.is_within(max_lag, now) && (is_member || has_joined)
+            slave.lags_less_than(max_lag, now) && (is_member || has_joined)
         };
         let next_set: BTreeSet<_> = self
             .slaves
@@ -261,7 +276,9 @@ impl SyncStateSetTracker {
     /// Whether an awaited slave is lost, and the lease ended more than an election timeout ago.
     pub(crate) fn is_isolated(&mut self, now: Duration) -> bool {
         let timeout = self.election_timeout.duration();
-        let has_lost_slave = self.awaited().any(|slave| !slave.is_within(timeout, now));
+        let has_lost_slave = self
+            .awaited()
+            .any(|slave| !slave.lags_less_than(timeout, now));
         has_lost_slave
             && self
                 .marks(1)
@@ -272,6 +289,7 @@ impl SyncStateSetTracker {
     /// Advances the confirm offset and returns the current limits. `required` is the minimum number
     /// of in-sync members, including the master.
     pub fn marks(&mut self, required: usize) -> MasterWatermarks {
+        // Nothing is confirmed until every awaited slave has acknowledged it.
         let min_acked_offset = self.awaited().map(|slave| slave.acked_offset).min();
         debug_assert!(
             self.committed_set
@@ -286,12 +304,15 @@ impl SyncStateSetTracker {
         self.confirm_offset = self.confirm_offset.max(min_acked_offset.unwrap_or(0));
         let has_enough_in_sync = 1 + self.awaited().count() >= required;
 
-        // Either all awaited slaves together or the controller can renew the lease.
+        // Either the controller or all awaited slaves together renew the lease, so the slaves'
+        // oldest confirmation applies. It is `None` if one of them has not confirmed any heartbeat.
         let confirmed_by_slaves_at = self.awaited().map(|slave| slave.lease_confirmed_at).min();
         let confirmed_at = confirmed_by_slaves_at
             .flatten()
             .max(self.lease_confirmed_by_controller_at);
 
+        // `min_acked_offset` is `None` if the master waits for no slave. Then no offset is held
+        // back.
         MasterWatermarks {
             confirm_offset: min_acked_offset.map_or(u64::MAX, |_| self.confirm_offset),
             min_replicas_acked_offset: if has_enough_in_sync {

@@ -29,8 +29,8 @@ pub struct PersistentReplicaState {
     /// The number of members in the last group state that this member has seen.
     #[serde(rename = "members")]
     pub replica_count: usize,
-    /// The version of the last group state that this member has seen. It reveals when the name
-    /// servers were restored from older volumes.
+    /// The version of the last group state that this member has seen. If the controller's version
+    /// is lower, the name servers were restored from older volumes.
     #[serde(rename = "seenVersion")]
     pub seen_state_version: u64,
 }
@@ -134,8 +134,9 @@ impl ReplicaStateMachine {
         self.no_master_reason.as_deref()
     }
 
-    /// Builds the next heartbeat. `log` is the range of the log that the member has;
-    /// `total_replicas` is the configured size of the group, or 1.
+    /// Builds the next heartbeat. `log` is the range of offsets in the member's log.
+    /// `total_replicas` is the configured size of the group; 0 or 1 means that none is configured.
+    /// `may_lead` says whether the member could serve as master.
     pub fn report(
         &mut self,
         log: Range<u64>,
@@ -144,6 +145,9 @@ impl ReplicaStateMachine {
         now: Duration,
     ) -> ReplicaHeartbeat {
         self.apply_timeouts(now);
+
+        // The controller may act on a report of a lost master even if its response never arrives,
+        // so the flag stays set until a later heartbeat is answered.
         self.has_reported_master_lost |= matches!(
             self.last_sent_heartbeat.activity,
             ReplicaActivityInEpoch::MasterRefused | ReplicaActivityInEpoch::MasterSilent
@@ -154,6 +158,8 @@ impl ReplicaStateMachine {
             configured => configured,
         };
         let state = self.broker_group_state.as_ref();
+
+        // The member's identity and activity carry over from the previous heartbeat.
         self.last_sent_heartbeat = ReplicaHeartbeat {
             sequence: self.last_sent_heartbeat.sequence + 1,
             replicas,
@@ -197,7 +203,8 @@ impl ReplicaStateMachine {
     /// The size of the group to report when none is configured.
     fn inferred_replica_count(&self, log: &Range<u64>) -> usize {
         // A store that was written outside of controller mode most likely had a peer, whose log may
-        // be longer.
+        // be longer. Report at least two members, and at least as many as this member's id implies,
+        // so that the first election waits for the peers.
         let is_foreign = self.persisted_state.log_id.is_none() && !log.is_empty();
         let id = usize::try_from(self.id()).unwrap_or(0).min(MAX_MEMBERS);
         let min_count = if is_foreign { id.max(2) } else { 1 };
@@ -205,6 +212,10 @@ impl ReplicaStateMachine {
     }
 
     /// Applies the controller's response to the heartbeat `sent`, which was sent at `sent_at`.
+    ///
+    /// The member adopts the group state in the response, unless that state is stale or does not
+    /// fit the member's log. A new epoch resets the member's activity, and any adopted state renews
+    /// a master's lease.
     pub fn accept(
         &mut self,
         sent: &ReplicaHeartbeat,
@@ -214,18 +225,22 @@ impl ReplicaStateMachine {
     ) {
         use ReplicaActivityInEpoch::{Leading, MasterRefused, MasterSilent, Resigned, Waiting};
 
+        // The controller now holds `sent`, which supersedes all earlier reports of a lost master.
         self.has_reported_master_lost = matches!(sent.activity, MasterRefused | MasterSilent);
         self.switchover_successor = None;
         self.no_master_reason = response.problem;
         self.controller_lost_master_at = response.is_master_cut_off.then_some(now);
+
         let Some(state) = response.state else {
             return;
         };
+
         self.last_sent_heartbeat.id = response.id;
         let is_elected =
             state.master == self.id() && state.master_session == self.last_sent_heartbeat.session;
 
-        // Do not join a group whose state does not fit this member's log.
+        // Do not join a group whose state does not fit this member's log: the member has messages
+        // of another log, or its log has a newer epoch than the group.
         let is_other_log = self
             .persisted_state
             .log_id
@@ -235,6 +250,8 @@ impl ReplicaStateMachine {
             self.no_master_reason = Some(
                 "this member's log is newer than the group's, or the group's log was restored or recreated. The member's log is kept: empty this member's volume to let it join".to_owned(),
             );
+
+            // The state that was adopted earlier describes a log that the group no longer has.
             if is_other_log {
                 self.broker_group_state = None;
                 self.sync_state_set_tracker = None;
@@ -251,8 +268,11 @@ impl ReplicaStateMachine {
             return;
         }
 
+        // A new epoch ends the member's previous role.
         if state.epoch > known_epoch {
-            // The member may have truncated its log since it reported that it can be trusted.
+            // A clean election relies on the winner having all confirmed messages. If this member
+            // has truncated its log since it reported that, it is no longer trusted and must resign
+            // at once.
             let may_serve = self.persisted_state.is_trusted || !state.election.reason.is_clean();
             self.last_sent_heartbeat.activity = match (is_elected, may_serve) {
                 (true, true) => Leading,
@@ -263,6 +283,8 @@ impl ReplicaStateMachine {
             self.last_heard_from_master_at = now;
         }
 
+        // Only the master has a tracker. The response renews its lease, and a new version decides
+        // its pending proposal.
         if let Some(tracker) = &mut self.sync_state_set_tracker {
             tracker.renew_lease(sent_at);
             if state.version > known_version {
@@ -386,8 +408,11 @@ impl ReplicaStateMachine {
         is_replicated
     }
 
-    /// Returns the offset up to which this log equals the master's. Returns `None` if the log has
-    /// another origin, where the same epochs may have had other messages.
+    /// Returns the offset up to which this log, which ends at `end`, equals the master's. Without a
+    /// common epoch, only the part before the first epoch of either log is equal.
+    ///
+    /// Returns `None` if the log has another origin, where the same epochs may have had other
+    /// messages.
     pub fn common_end(
         &self,
         end: u64,
@@ -421,9 +446,12 @@ impl ReplicaStateMachine {
         true
     }
 
-    /// Whether messages that the master lacks may be truncated. In a log of another origin they may
-    /// have been acknowledged, unless the election has compared that log with the master's.
-    pub fn may_cut(&self) -> bool {
+    /// Whether messages that the master lacks may be truncated.
+    ///
+    /// They may if this log has an id, which means that it was written in controller mode. A log
+    /// without an id may hold acknowledged messages that the master never saw, so it is truncated
+    /// only after an unclean election, which has compared it with the master's log.
+    pub fn may_truncate(&self) -> bool {
         let was_compared = |state: &BrokerGroupState| !state.election.reason.is_clean();
         self.persisted_state.log_id.is_some() || self.state().is_some_and(was_compared)
     }
@@ -440,8 +468,9 @@ impl ReplicaStateMachine {
         self.state().is_some_and(is_current)
     }
 
-    /// Whether this slave treats the master as silent because the master has lost the controller.
-    /// The master's lease then expires.
+    /// Whether this slave treats the master as silent, because the controller has recently said
+    /// that it is cut off from the master. The slave then confirms no heartbeats, so the master's
+    /// lease expires.
     fn has_given_up_master(&self, now: Duration) -> bool {
         let timeout = self.election_timeout().duration();
         self.controller_lost_master_at

@@ -21,6 +21,8 @@ pub fn memory_limit() -> Option<u64> {
 fn lowest_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let limit_of = |line: &str| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+
+        // A line without controllers belongs to cgroup v2; the others belong to v1.
         let (hierarchy, file) = match controllers {
             "" => ("", "memory.max"),
             _ if controllers.split(',').any(|name| name == "memory") => {

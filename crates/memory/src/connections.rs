@@ -6,8 +6,8 @@ use std::fmt;
 use runtime::descriptors::{self, ClientPermit};
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 
-/// A port with fewer connections than this may use the reserve of file descriptors, so that
-/// connections to other ports cannot lock out all of its clients.
+/// A port with fewer connections than this may use the reserve of file descriptors, so that the
+/// clients of other ports cannot lock out all clients of this one.
 const GUARANTEED_CONNECTIONS: usize = 8;
 
 /// The tasks of a port's connections. Peers that do not identify themselves cannot lock out others:
@@ -89,7 +89,9 @@ impl ConnectionTaskSet {
             return Ok(ConnectionSlot { _permit: None });
         }
 
-        // A replaced connection returns its permit a moment later, so its successor borrows one.
+        // Without a free permit, borrow one from the reserve if the port has only a few
+        // connections, or if the new connection replaces another, which returns its permit a moment
+        // later. A full port has already replaced one above.
         let mut permit = ClientPermit::acquire();
         if permit.is_none() {
             let is_guaranteed = self.tasks.len() < GUARANTEED_CONNECTIONS;
@@ -121,6 +123,7 @@ impl ConnectionTaskSet {
         is_identified: impl Fn() -> bool + Send + 'static,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
+        // Prune the queue once most of its entries belong to tasks that have ended.
         if self.unidentified_peer_tasks.len() > 2 * self.tasks.len() {
             self.unidentified_peer_tasks.retain(is_replaceable);
         }

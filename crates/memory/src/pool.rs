@@ -97,8 +97,8 @@ impl MemoryPool {
     }
 
     /// Whether so much is charged beyond the limit that even work which cannot reserve its memory
-    /// must pause. Ordinary reservations, even with one copy of each buffer, never reach this
-    /// level.
+    /// must pause. Reservations that wait for room never reach this level, even if each of their
+    /// buffers is also copied once.
     pub fn is_overdrawn(&self) -> bool {
         self.used() / 2 > self.limit() + MAX_MESSAGE_BYTES
     }
@@ -125,8 +125,8 @@ impl MemoryPool {
         self.take(bytes, |used| self.fits(used, bytes))
     }
 
-    /// Waits for memory, in the order of the calls. The future must be polled when it is woken, or
-    /// else dropped, because all later callers wait for it.
+    /// Waits for memory, in the order of the calls. The caller must keep polling the future or drop
+    /// it, because all later callers queue up after it.
     pub async fn reserve(&self, bytes: usize) -> MemoryReservation {
         if let Some(reservation) = self.try_reserve(bytes) {
             return reservation;
@@ -141,11 +141,14 @@ impl MemoryPool {
             if let Some(reservation) = self.take(bytes, |used| self.fits(used, bytes)) {
                 return reservation;
             }
-            // No wakeup is lost: a release since the failed attempt has stored a permit.
+            // No wakeup is lost: if memory was released since the failed attempt, `freed` has
+            // stored the notification.
             self.0.freed.notified().await;
         }
     }
 
+    /// Whether `bytes` can be granted while `used` bytes are reserved. Any size fits while at most
+    /// half of the pool is used.
     fn fits(&self, used: usize, bytes: usize) -> bool {
         let limit = self.limit();
         let kept_for_small = if bytes > LARGE_BYTES { limit / 8 } else { 0 };

@@ -7,8 +7,6 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use runtime::sync::Mutex;
 
-/// An index of the buffers that are being sent. It holds only weak references to them.
-///
 /// The key is only a hint. Contents are compared, so a stale key that now stands for other bytes
 /// does no harm.
 #[derive(Debug, Default)]

@@ -301,11 +301,12 @@ impl DataVersion {
     }
 }
 
-/// Permission bit of a topic: topics that are created from it automatically inherit its settings.
+/// Permission bit of a topic that serves as a template: automatically created topics inherit its
+/// settings.
 pub const PERM_INHERIT: i32 = 1;
-/// Producers may send.
+/// Permission bit of a topic: producers may send to it.
 pub const PERM_WRITE: i32 = 2;
-/// Consumers may read.
+/// Permission bit of a topic: consumers may read it.
 pub const PERM_READ: i32 = 4;
 
 /// Settings of a topic on one broker.
@@ -521,8 +522,9 @@ bodies! {
         lmq_offset_table: Option<BTreeMap<String, i64>>,
         /// Committed offsets by `topic@group` and then queue id.
         offset_table: BTreeMap<String, BTreeMap<i32, i64>>,
-        /// Only in responses of our own slaves: the offsets that consumers committed to the slave,
-        /// mapped to what the master had before.
+        /// Only in responses of our own slaves: the queues for which consumers have committed an
+        /// offset to the slave, keyed like `offset_table`. Each value is the offset that the master
+        /// had before that commit.
         #[serde(skip_serializing_if = "Option::is_none")]
         slave_commit_table: Option<BTreeMap<String, BTreeMap<i32, i64>>>,
         /// Only in the files of our own slaves: the queue offset of the first state record that may
@@ -575,8 +577,9 @@ const VERSION_REGISTER_BODY: i32 = 37;
 const VERSION_STATIC_MAPPINGS: i32 = 413;
 
 impl RegisterBrokerBody {
-    /// Reads a registration body in any of its forms. `version` is the sender's version from the
-    /// request header.
+    /// Reads a registration body in any of its three forms: the bare topic table of very old
+    /// brokers, JSON, or a binary form that is `compressed` with zlib. `version` is the sender's
+    /// version from the request header.
     ///
     /// # Errors
     ///
@@ -592,6 +595,7 @@ impl RegisterBrokerBody {
             return json::from_slice(body);
         }
 
+        // Inflate one byte more than the limit, to detect a body that exceeds it.
         let mut inflated = Vec::new();
         flate2::read::ZlibDecoder::new(body)
             .take(MAX_INFLATED_REGISTRATION as u64 + 1)
@@ -607,9 +611,16 @@ impl RegisterBrokerBody {
         Self::decode_binary(&inflated, version)
     }
 
-    /// Reads the inflated form of a compressed registration: the data version, the topics, the
-    /// filter servers and, in newer versions, the mappings of static topics. Each part has a length
-    /// prefix.
+    /// Reads the inflated form of a compressed registration, which has these sections:
+    ///
+    /// 1. The data version, as one JSON part.
+    /// 2. The number of topics, and one text part for each.
+    /// 3. The filter servers, as one JSON part.
+    /// 4. In newer versions, the number of static topics, and one JSON part with the mapping of
+    ///    each.
+    ///
+    /// A number is a big-endian `i32`. A *part* is its length as such a number, followed by its
+    /// bytes.
     fn decode_binary(mut bytes: &[u8], version: i32) -> Result<Self, json::JsonError> {
         fn read_int(bytes: &mut &[u8]) -> Option<usize> {
             let (value, rest) = bytes.split_first_chunk()?;
@@ -1176,7 +1187,8 @@ bodies! {
         consumer_group: String,
         /// `PULL` or `POP`.
         mode: String,
-        /// How many other members' queues a member also pops; 0 or less: all.
+        /// From how many other members' queues a member pops in addition to its own. With 0 or
+        /// less, it pops from all queues.
         pop_share_queue_num: i32,
         /// Full topic name, including any namespace or retry prefix.
         topic: String,
@@ -1290,7 +1302,7 @@ bodies! {
         earliest_unconsumed_timestamp: i64,
         /// Number of messages that are not acknowledged; -1 if the lite topic does not exist.
         total_lag_count: i64,
-        /// The offsets in the lite topic of the request, if the group has one there.
+        /// The group's offsets in the requested lite topic, if it has a consumer offset there.
         #[serde(skip_serializing_if = "Option::is_none")]
         lite_topic_offset_wrapper: Option<OffsetWrapper>,
         /// The lite topics with the most lag, beginning with the largest.
@@ -1414,7 +1426,8 @@ bodies! {
         physic_offset: i64,
         /// Length of the whole record in bytes.
         physic_size: i32,
-        /// What the queue's unit holds: the tag hash, or the due time of a delayed message.
+        /// The tag code in the consume queue unit: the tag's hash, or the due time of a delayed
+        /// message.
         tags_code: i64,
         /// Upstream's `CqExtUnit` as JSON.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -1550,8 +1563,8 @@ bodies! {
         half: i64,
         /// The backlog by consumer group.
         groups: Vec<UnreadByGroup>,
-        /// For how many milliseconds no message has arrived since the broker stopped accepting new
-        /// ones; ten minutes at most.
+        /// How long no message has arrived since the broker stopped accepting new ones, in
+        /// milliseconds. The value is capped at ten minutes.
         quiet_ms: i64,
         /// Messages of topics that no consumer group reads, such as dead letters, by topic.
         topics: BTreeMap<String, i64>,

@@ -180,9 +180,9 @@ impl RemotingCommand {
         self.with_body(text)
     }
 
-    /// Makes this the response to `request`, with its opaque and header format. The response to a
-    /// oneway request keeps the oneway bit, so that `Connection::send` drops it, whatever a handler
-    /// returns.
+    /// Makes this the response to `request`, with the request's opaque and header format. The
+    /// response to a oneway request keeps the oneway bit, so that `Connection::send` drops it even
+    /// if a handler returns one.
     #[must_use]
     pub fn reply_to(mut self, request: &impl RequestCorrelationFields) -> Self {
         self.opaque = request.opaque();

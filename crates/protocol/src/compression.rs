@@ -38,7 +38,7 @@ pub enum DecompressError {
 pub fn decompress(sys_flag: i32, body: &[u8], limit: u64) -> Result<Vec<u8>, DecompressError> {
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     let content = match sys_flag & COMPRESSION_MASK {
-        // Old clients do not name the format.
+        // 0x300 is zlib. Old clients name no format, and always use zlib.
         0 | 0x300 => read_up_to(flate2::bufread::ZlibDecoder::new(body), limit),
         0x100 => read_up_to(lz4_flex::frame::FrameDecoder::new(body), limit),
         0x200 => decode_zstd(body, limit).and_then(|decoded| read_up_to(decoded, limit)),
@@ -47,8 +47,11 @@ pub fn decompress(sys_flag: i32, body: &[u8], limit: u64) -> Result<Vec<u8>, Dec
     content.ok_or(DecompressError::Damaged)
 }
 
-/// Decodes the blocks that contain the first `limit` bytes. The decoder withholds its window until
-/// the frame ends, so a longer frame is terminated early with [`ZSTD_END`].
+/// Decodes the blocks that contain the first `limit` bytes, and returns the decoder to read them
+/// from, or `None` if the body is damaged.
+///
+/// The decoder releases its most recent output (its window) only when the frame ends, so a longer
+/// frame is terminated early with [`ZSTD_END`].
 fn decode_zstd(mut body: &[u8], limit: usize) -> Option<FrameDecoder> {
     let mut decoder = FrameDecoder::new();
     decoder.init(&mut body).ok()?;

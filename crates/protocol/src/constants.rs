@@ -4,8 +4,8 @@
 pub const MASTER_ID: i64 = 0;
 /// The name server's KV namespace that lists the queues of ordered topics.
 pub const ORDER_TOPIC_CONFIG: &str = "ORDER_TOPIC_CONFIG";
-/// Our own topic attribute. It selects the set of queues from which each message group of gRPC
-/// clients is assigned one.
+/// Our own topic attribute for ordered messages of gRPC clients. Each message group is assigned to
+/// one queue, and this attribute selects the set of queues to choose from.
 pub const ORDER_PLACEMENT: &str = "order.placement";
 /// Value of [`ORDER_PLACEMENT`]: the queues of all broker groups, as with upstream's proxy in
 /// cluster mode.

@@ -51,8 +51,11 @@ impl ElectionTimeout {
     }
 
     /// The lease of an asynchronous master: for this long after sending a heartbeat that was
-    /// confirmed, it may acknowledge messages without its slaves. A lease granted by a former
-    /// controller leader thus expires before the next leader can elect another master.
+    /// confirmed, it may acknowledge messages without its slaves.
+    ///
+    /// A deposed controller leader may still confirm heartbeats for its own [`Self::leader_lease`].
+    /// That time is subtracted, so that the master's lease expires before the next leader can elect
+    /// another master.
     pub fn master_lease(self) -> Duration {
         self.duration() - self.leader_lease()
     }
@@ -152,9 +155,9 @@ pub struct BrokerGroupState {
     pub election_timeout: ElectionTimeout,
     /// The members for which the master waits, including itself. Only these are elected.
     pub in_sync: BTreeSet<ReplicaId>,
-    /// The in-sync members that were gone or untrusted at the election. Because the master may fail
-    /// to begin its epoch, they stay in `in_sync` until it has done so and proposes a set without
-    /// them.
+    /// The in-sync members that were gone or untrusted at the election. They stay in `in_sync`
+    /// until the new master has begun its epoch and proposes a set without them, so that they can
+    /// still be elected if the new master fails before then.
     #[serde(rename = "leaving")]
     pub leaving_in_sync: BTreeSet<ReplicaId>,
     /// All members.
@@ -213,7 +216,8 @@ pub struct ReplicaHeartbeat {
     pub addresses: ReplicaAddresses,
     /// How many members the group has, as far as this member knows.
     pub replicas: usize,
-    /// The member's own setting, which applies to the whole group while this member is master.
+    /// The member's own election timeout, which applies to the whole group while this member is
+    /// master.
     pub election_timeout: ElectionTimeout,
     /// The id of the member's log; `None` if its store has never been part of one of our groups.
     pub log_id: Option<u64>,

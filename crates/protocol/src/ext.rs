@@ -7,8 +7,8 @@ use serde::de::value::MapDeserializer;
 use serde::de::{self, DeserializeOwned, IntoDeserializer, Visitor};
 use serde::{Serialize, forward_to_deserialize_any};
 
-/// The custom header of a frame. All values are strings; they are sorted, so that equal headers
-/// have equal bytes.
+/// The custom header of a frame. All values are strings. The fields are sorted by name, so that
+/// equal headers have equal bytes.
 pub type ExtFields = BTreeMap<String, String>;
 
 /// A header lacks a field or has an invalid one. The text is sent to the client as a remark.
@@ -76,6 +76,7 @@ pub(crate) fn parse_int(text: &[u8]) -> Option<i64> {
     Some(if is_negative { -value } else { value })
 }
 
+/// The slow path of [`parse_int`], for anything but a short run of digits.
 #[cold]
 fn parse_lenient_int(text: &[u8]) -> Option<i64> {
     let text = std::str::from_utf8(text).ok()?.trim();
@@ -89,9 +90,11 @@ fn parse_lenient_int(text: &[u8]) -> Option<i64> {
     None
 }
 
-/// Like Java's `Boolean.parseBoolean`, which returns true only for "true", but also true for "1".
-/// The C++ client marks its batches with "1"; Apache's broker therefore delivers such a batch as a
-/// single message.
+/// Returns true for "true" in any letter case, like Java's `Boolean.parseBoolean`, and also for
+/// "1".
+///
+/// The C++ client marks its batches with "1". Apache's broker reads that as false, and so delivers
+/// such a batch as a single message.
 pub(crate) fn parse_bool(text: &[u8]) -> bool {
     text.eq_ignore_ascii_case(b"true") || text == b"1"
 }

@@ -98,7 +98,9 @@ pub(super) fn begin_frame(out: &mut BytesMut) -> usize {
     start
 }
 
-/// Fills in the length fields of a frame whose header ends at the end of `out`.
+/// Fills in the length fields of the frame that begins at `start`, and whose header ends at the end
+/// of `out`. They are 4 bytes for the length of the rest of the frame, 1 byte for the header
+/// format, and 3 bytes for the header's length.
 pub(super) fn end_frame(
     out: &mut BytesMut,
     start: usize,
@@ -113,7 +115,7 @@ pub(super) fn end_frame(
     out[start + 4..start + 8].copy_from_slice(&type_and_header_len.to_be_bytes());
 }
 
-/// Writes a JSON string with quotes.
+/// Writes `text` as a JSON string, in quotes and with the escapes that JSON requires.
 pub(super) fn put_json_str(out: &mut BytesMut, text: &str) {
     const HEX: &[u8; 16] = b"0123456789abcdef";
 
@@ -123,9 +125,11 @@ pub(super) fn put_json_str(out: &mut BytesMut, text: &str) {
     let bytes = text.as_bytes();
     let mut run_start = 0;
     for (index, &byte) in bytes.iter().enumerate() {
+        // Only control characters, the quote and the backslash need an escape.
         if byte >= 0x20 && byte != b'"' && byte != b'\\' {
             continue;
         }
+
         out.put_slice(&bytes[run_start..index]);
         run_start = index + 1;
         match byte {
@@ -154,8 +158,8 @@ pub(super) fn put_int(out: &mut BytesMut, number: impl itoa::Integer) {
     out.put_slice(itoa::Buffer::new().format(number).as_bytes());
 }
 
-/// Writes the header of one frame, field by field and in either format. The caller decides the
-/// order.
+/// Writes the header of one frame in either format. The ext fields appear in the order in which the
+/// caller writes them.
 pub(super) struct FrameHeaderWriter<'o> {
     out: &'o mut BytesMut,
     frame_start: usize,
@@ -175,6 +179,8 @@ pub(super) struct FixedHeaderFields<'a> {
 }
 
 impl<'o> FrameHeaderWriter<'o> {
+    /// Starts a frame at the end of `out`, and writes the fixed fields of its header. The caller
+    /// then adds the ext fields, and finishes with [`Self::end`].
     pub(super) fn begin(
         out: &'o mut BytesMut,
         serialize_type: SerializeType,
@@ -183,6 +189,7 @@ impl<'o> FrameHeaderWriter<'o> {
         let frame_start = begin_frame(out);
         match serialize_type {
             SerializeType::Json => {
+                // The object stays open for `extFields`; `end` closes it.
                 out.put_slice(b"{\"code\":");
                 put_int(out, fixed.code);
                 out.put_slice(b",\"flag\":");
@@ -224,7 +231,7 @@ impl<'o> FrameHeaderWriter<'o> {
     }
 
     /// Writes the part of an ext field that precedes its value.
-    fn open(&mut self, key: &str) {
+    fn put_key(&mut self, key: &str) {
         match self.serialize_type {
             SerializeType::Json => {
                 self.out.put_slice(if self.field_count == 0 {
@@ -243,8 +250,9 @@ impl<'o> FrameHeaderWriter<'o> {
         self.field_count += 1;
     }
 
+    /// Writes an ext field with a text value.
     pub(super) fn text(&mut self, key: &str, value: &str) {
-        self.open(key);
+        self.put_key(key);
         match self.serialize_type {
             SerializeType::Json => put_json_str(self.out, value),
             SerializeType::RocketMq => {
@@ -254,7 +262,7 @@ impl<'o> FrameHeaderWriter<'o> {
         }
     }
 
-    /// Writes a number. The key must not need escapes.
+    /// Writes an ext field with a number as its value. The key must not need JSON escapes.
     pub(super) fn int(&mut self, key: &'static str, value: impl itoa::Integer) {
         let mut buffer = itoa::Buffer::new();
         let digits = buffer.format(value);

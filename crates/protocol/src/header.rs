@@ -1,9 +1,10 @@
 //! Custom headers: one struct for each request or response header. They are read with
 //! [`super::RemotingCommand::header`] and written with [`super::RemotingCommand::with_header`].
 //!
-//! A field that says what the request is about has no default; if it is missing, the error has
-//! upstream's text. All other fields are an `Option` or have the same default as upstream. The
-//! server reads headers of sends and pulls with [`super::send`] and [`super::pull`].
+//! A field that identifies the subject of a request, such as its topic, is required; if it is
+//! missing, the error has upstream's text. All other fields are an `Option` or have the same
+//! default as upstream. The server reads headers of sends and pulls with [`super::send`] and
+//! [`super::pull`].
 
 use serde::{Deserialize, Serialize};
 
@@ -455,7 +456,7 @@ headers! {
         invisible_time: i64,
         /// Set for a message of a lite topic; `offset` is its position there.
         lite_topic: Option<String>,
-        /// Whether the next delivery counts as the same attempt.
+        /// If true, the next delivery does not count as a new attempt.
         suspend: Option<bool>,
     }
 
@@ -505,7 +506,8 @@ headers! {
         consumer_group: String,
         /// Full topic name, including any namespace or retry prefix.
         topic: String,
-        /// The queue id that the waiting pops named; -1 counts those for any queue.
+        /// Selects the waiting pops by the queue id in their request; -1 selects those that wait
+        /// for any queue.
         queue_id: i32,
     }
 
@@ -557,7 +559,8 @@ headers! {
         topic: String,
         /// Index of the queue within its topic on one broker, from 0.
         queue_id: i32,
-        /// If false, a missing offset is never reported as 0.
+        /// If false, a group without an offset always gets QUERY_NOT_FOUND. Otherwise the broker
+        /// may respond with the offset 0.
         set_zero_if_not_found: Option<bool>,
     }
 
@@ -587,7 +590,8 @@ headers! {
         queue_id: i32,
         /// Store time to search for, in milliseconds since the epoch.
         timestamp: i64,
-        /// Lower (default) or upper end of a run of equal timestamps.
+        /// Which message to choose if several have exactly this store time: `lower` (the default)
+        /// for the first, `upper` for the last.
         boundary_type: Option<String>,
     }
 

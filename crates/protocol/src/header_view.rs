@@ -31,12 +31,12 @@ const MAX_INDEXED_FIELDS: usize = 16;
 /// Maximum length of a header that can have a [`JsonHeaderFieldIndex`].
 const MAX_INDEXED_HEADER_LEN: usize = i16::MAX as usize;
 
-/// Position of a text in the header, and whether it has escapes. Valid only for headers of at most
-/// [`MAX_INDEXED_HEADER_LEN`] bytes.
+/// The position of a text in the header, and whether the text has escapes. Valid only for headers
+/// of at most [`MAX_INDEXED_HEADER_LEN`] bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct HeaderTextSpan {
     start: u16,
-    /// The highest bit says whether the text has escapes.
+    /// The length in the lower 15 bits. The highest bit says whether the text has escapes.
     len: u16,
 }
 
@@ -74,8 +74,8 @@ impl HeaderTextSpan {
     }
 }
 
-/// Whether a value is enclosed in quotes. An unquoted value ends wherever its digits or letters
-/// end.
+/// Whether the value at this span of a JSON header is enclosed in quotes, unlike a bare number or
+/// boolean.
 pub(super) fn is_quoted(header: &[u8], value: HeaderTextSpan) -> bool {
     let value = value.range();
     header[..value.start].ends_with(b"\"") && header[value.end..].starts_with(b"\"")
@@ -219,7 +219,8 @@ impl<'a> RemotingHeaderView<'a> {
         }
     }
 
-    /// The view without its ext fields, if nothing else in it borrows from the header.
+    /// Returns a copy of the view without its ext fields, which no longer borrows from the header.
+    /// Returns `None` if there is a remark, because the remark is borrowed too.
     pub(super) fn without_ext(&self) -> Option<RemotingHeaderView<'static>> {
         self.remark.is_none().then_some(RemotingHeaderView {
             code: self.code,
@@ -233,7 +234,8 @@ impl<'a> RemotingHeaderView<'a> {
         })
     }
 
-    /// Parses the header and stores the positions of its fields in `index`.
+    /// Parses a header in plain JSON, and stores the positions of its opaque and its ext fields in
+    /// `index`. Missing members get a default, and unknown ones are skipped.
     pub(super) fn parse_json(
         header: &'a [u8],
         index: &mut JsonHeaderFieldIndex,
@@ -270,12 +272,12 @@ impl<'a> RemotingHeaderView<'a> {
                     b"version" => view.version = scanner.int()?,
                     b"language" => view.language = scanner.language()?,
                     b"remark" => view.remark = scanner.remark()?,
-                    b"extFields" => view.ext = scanner.ext(index)?,
+                    b"extFields" => view.ext = scanner.ext_fields(index)?,
                     _ => {
                         scanner.value()?;
                     }
                 }
-                if !scanner.more(b'}')? {
+                if !scanner.consume_separator(b'}')? {
                     break;
                 }
             }
@@ -289,11 +291,19 @@ impl<'a> RemotingHeaderView<'a> {
         Ok(view)
     }
 
+    /// Parses a header in the binary format. All numbers are big-endian:
+    ///
+    /// ```text
+    /// header:    code i16, language u8, version i16, opaque i32, flag i32,
+    ///            length i32, remark, length i32, ext fields
+    /// ext field: length i16, key, length i32, value
+    /// ```
     fn parse_binary(header: &'a [u8]) -> Result<Self, DecodeError> {
+        // `BINARY_FIXED` includes the two 4-byte lengths, which are read with their data below.
         let Some((fixed, rest)) = header.split_at_checked(BINARY_FIXED - 8) else {
             return Err(DecodeError::Truncated);
         };
-        let int = |offset: usize| {
+        let i32_at = |offset: usize| {
             i32::from_be_bytes([
                 fixed[offset],
                 fixed[offset + 1],
@@ -301,24 +311,24 @@ impl<'a> RemotingHeaderView<'a> {
                 fixed[offset + 3],
             ])
         };
-        let short = |offset: usize| i16::from_be_bytes([fixed[offset], fixed[offset + 1]]);
+        let i16_at = |offset: usize| i16::from_be_bytes([fixed[offset], fixed[offset + 1]]);
 
-        let (remark, rest) = take_long(rest)?;
-        let (ext, _) = take_long(rest)?;
+        let (remark, rest) = split_i32_prefixed(rest)?;
+        let (ext, _) = split_i32_prefixed(rest)?;
 
         // Validate the ext fields now, so that iterating over them cannot fail.
         let mut entries = ext;
         while !entries.is_empty() {
-            let (_, after_key) = take_short(entries)?;
-            (_, entries) = take_long(after_key)?;
+            let (_, after_key) = split_i16_prefixed(entries)?;
+            (_, entries) = split_i32_prefixed(after_key)?;
         }
 
         Ok(RemotingHeaderView {
-            code: short(0).into(),
+            code: i16_at(0).into(),
             language: LanguageCode::from_number(fixed[2].into()),
-            version: short(3).into(),
-            opaque: int(5),
-            flag: int(9),
+            version: i16_at(3).into(),
+            opaque: i32_at(5),
+            flag: i32_at(9),
             remark: (!remark.is_empty()).then_some(EscapedHeaderText::plain(remark)),
             ext: ExtFieldsRepresentation::Binary(ext),
             send_cache_hit: None,
@@ -340,7 +350,7 @@ struct SlowPathJsonHeader {
 }
 
 /// Splits off a string that has a four-byte length prefix. Returns the string and the rest.
-fn take_long(bytes: &[u8]) -> Result<(&[u8], &[u8]), DecodeError> {
+fn split_i32_prefixed(bytes: &[u8]) -> Result<(&[u8], &[u8]), DecodeError> {
     let (length, rest) = bytes.split_first_chunk().ok_or(DecodeError::Truncated)?;
     usize::try_from(i32::from_be_bytes(*length))
         .ok()
@@ -349,7 +359,7 @@ fn take_long(bytes: &[u8]) -> Result<(&[u8], &[u8]), DecodeError> {
 }
 
 /// Splits off a string that has a two-byte length prefix. Returns the string and the rest.
-fn take_short(bytes: &[u8]) -> Result<(&[u8], &[u8]), DecodeError> {
+fn split_i16_prefixed(bytes: &[u8]) -> Result<(&[u8], &[u8]), DecodeError> {
     let (length, rest) = bytes.split_first_chunk().ok_or(DecodeError::Truncated)?;
     usize::try_from(i16::from_be_bytes(*length))
         .ok()
@@ -361,6 +371,8 @@ fn take_short(bytes: &[u8]) -> Result<(&[u8], &[u8]), DecodeError> {
 #[derive(Clone, Debug)]
 pub struct ExtFieldsIter<'v, 'a> {
     source: &'v ExtFieldsRepresentation<'a>,
+    /// Where the next field begins: an index into the fields if `source` is `Indexed`, and
+    /// otherwise a byte offset.
     position: usize,
 }
 
@@ -381,7 +393,8 @@ impl<'a> Iterator for ExtFieldsIter<'_, 'a> {
                     position: self.position,
                 };
 
-                // Loop to skip members whose value is null.
+                // Read the next member, and repeat while its value is null. The input was
+                // validated, so the scanner fails only at its end, which ends the iteration.
                 loop {
                     scanner.skip_whitespace();
                     if scanner.peek() == Some(b',') {
@@ -401,8 +414,8 @@ impl<'a> Iterator for ExtFieldsIter<'_, 'a> {
             }
             ExtFieldsRepresentation::Binary(input) => {
                 let rest = input.get(self.position..).filter(|rest| !rest.is_empty())?;
-                let (key, rest) = take_short(rest).ok()?;
-                let (value, rest) = take_long(rest).ok()?;
+                let (key, rest) = split_i16_prefixed(rest).ok()?;
+                let (value, rest) = split_i32_prefixed(rest).ok()?;
                 self.position = input.len() - rest.len();
                 Some((
                     EscapedHeaderText::plain(key),
@@ -468,7 +481,7 @@ impl<'a> JsonScanner<'a> {
 
     /// Consumes the separator after a member. Returns true for a comma, and false for `close`.
     #[inline]
-    fn more(&mut self, close: u8) -> Result<bool, DecodeError> {
+    fn consume_separator(&mut self, close: u8) -> Result<bool, DecodeError> {
         self.skip_whitespace();
         match self.peek() {
             Some(b',') => {
@@ -507,6 +520,8 @@ impl<'a> JsonScanner<'a> {
                 });
             }
             escaped = true;
+
+            // Skip the backslash and the character that it escapes, which may be a quote.
             self.position = delimiter + 2;
         }
     }
@@ -527,6 +542,7 @@ impl<'a> JsonScanner<'a> {
             return None;
         }
 
+        // The value ends at the first quote that is not escaped.
         let value_start = key_end + 3;
         let mut value_end = find_quote_or_backslash(input, value_start)?;
         let mut escaped = false;
@@ -545,7 +561,7 @@ impl<'a> JsonScanner<'a> {
     /// Reads one ext member in any valid form. Returns `None` if its value is null.
     #[inline]
     fn general_member(&mut self) -> Result<Option<[HeaderTextSpan; 2]>, DecodeError> {
-        // After a string, the cursor is one past the closing quote.
+        // A span excludes the quotes, so it ends one byte before the cursor after a string.
         self.expect(b'"')?;
         let key = self.string()?;
         let key_span = HeaderTextSpan::of(key, self.position - 1);
@@ -633,6 +649,7 @@ impl<'a> JsonScanner<'a> {
         Err(DecodeError::Truncated)
     }
 
+    /// Reads a member's value as an integer.
     #[inline]
     fn int(&mut self) -> Result<i32, DecodeError> {
         /// A number with this many digits always fits into an `i32`.
@@ -671,9 +688,10 @@ impl<'a> JsonScanner<'a> {
             .ok_or(DecodeError::Json { at })
     }
 
-    /// Reads and validates the `extFields` object, and stores the positions of its members in
-    /// `index`.
-    fn ext(
+    /// Reads and validates the value of `extFields`, and stores the positions of its members in
+    /// `index`. The value must be an object, or `null` for no fields. Returns the text between the
+    /// braces.
+    fn ext_fields(
         &mut self,
         index: &mut JsonHeaderFieldIndex,
     ) -> Result<ExtFieldsRepresentation<'a>, DecodeError> {
@@ -686,6 +704,7 @@ impl<'a> JsonScanner<'a> {
             };
         }
 
+        // Read the members after the opening brace. Those with the value null are left out.
         self.position += 1;
         let start = self.position;
         let fields = &mut index.key_and_value_spans;
@@ -697,20 +716,21 @@ impl<'a> JsonScanner<'a> {
                     None => self.general_member()?,
                 };
                 if let Some(spans) = member {
-                    // Count the members that do not fit, too: the count marks the index as
+                    // Keep counting when the index is full: a count above its capacity marks it as
                     // unusable.
                     if let Some(field) = fields.get_mut(field_count) {
                         *field = spans;
                     }
                     field_count += 1;
                 }
-                if !self.more(b'}')? {
+                if !self.consume_separator(b'}')? {
                     break;
                 }
             }
         }
 
-        // Spans cannot describe positions in a longer header, so its index is marked as unusable.
+        // Spans have too few bits for a very long header. Mark its index as unusable, with a count
+        // above the capacity.
         index.field_count = match self.input.len() {
             ..=MAX_INDEXED_HEADER_LEN => field_count,
             _ => usize::MAX,

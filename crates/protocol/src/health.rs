@@ -34,8 +34,8 @@ impl ReplicaCounts {
         }
     }
 
-    /// Raises `expected` to the number of brokers that the name servers know in the group. A master
-    /// alone does not know about a slave that has never reached it.
+    /// Raises `expected` to the number of brokers that the name servers know in the group. The
+    /// master's own count can be too low, because it omits slaves that have never connected.
     pub fn with_registered(self, brokers: usize) -> Self {
         Self {
             expected: self.expected.max(brokers),

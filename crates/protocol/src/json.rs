@@ -101,7 +101,7 @@ pub fn parse(text: &[u8]) -> Result<Value, JsonError> {
     if parser.has_references {
         let root = value.clone();
         let mut budget = MAX_REFERENCED;
-        resolve(&root, &mut value, &mut budget);
+        resolve_references(&root, &mut value, &mut budget);
     }
     Ok(value)
 }
@@ -138,7 +138,8 @@ fn assume_written<T: Default>(written: serde_json::Result<T>) -> T {
     })
 }
 
-/// Writes compact JSON with objects as keys.
+/// Writes compact JSON in fastjson's dialect: a key that holds the JSON text of an object is
+/// written as that object, without quotes or escapes.
 fn write_raw(value: &Value, out: &mut Vec<u8>) {
     match value {
         Value::Object(members) => {
@@ -185,9 +186,10 @@ fn write_plain<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) {
 /// part could use enormous memory.
 const MAX_REFERENCED: usize = 16 * 1024 * 1024;
 
-/// Replaces references by their targets. A reference without a target, or beyond the limit, is kept
-/// and handled like any other unexpected value.
-fn resolve(root: &Value, value: &mut Value, budget: &mut usize) {
+/// Replaces the references within `value` by their targets in `root`, and subtracts the size of
+/// each copy from `budget`. A reference without a target, or beyond the budget, is kept and later
+/// handled like any other unexpected value.
+fn resolve_references(root: &Value, value: &mut Value, budget: &mut usize) {
     match value {
         Value::Object(members) => {
             if members.len() == 1
@@ -200,12 +202,12 @@ fn resolve(root: &Value, value: &mut Value, budget: &mut usize) {
                 return;
             }
             for member in members.values_mut() {
-                resolve(root, member, budget);
+                resolve_references(root, member, budget);
             }
         }
         Value::Array(items) => {
             for item in items {
-                resolve(root, item, budget);
+                resolve_references(root, item, budget);
             }
         }
         _ => {}
@@ -359,8 +361,9 @@ impl FastjsonParser<'_> {
         Ok(Value::Object(members))
     }
 
-    /// Reads an object that is a key, as text. It must not contain further objects as keys, because
-    /// each level would double the number of backslashes.
+    /// Reads an object that is used as a key, and returns its JSON text. It must not contain
+    /// further objects as keys, because each level of escaping would double the number of
+    /// backslashes.
     fn object_key(&mut self, depth: usize) -> Result<String, JsonError> {
         if self.is_inside_object_key {
             return Err(self.error("a plain key"));
@@ -406,8 +409,8 @@ impl FastjsonParser<'_> {
             b"null" | b"undefined" => Some(Value::Null),
             b"true" => Some(Value::Bool(true)),
             b"false" => Some(Value::Bool(false)),
-            // fastjson writes these for doubles that are not numbers. They are read as zero, as in
-            // Java tools.
+            // fastjson writes `NaN` and the infinities for doubles that are not finite. They are
+            // read as zero, as in Java tools.
             b"NaN" | b"Infinity" | b"-Infinity" => Number::from_f64(0.0).map(Value::Number),
             digits => std::str::from_utf8(digits)
                 .ok()

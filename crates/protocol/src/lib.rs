@@ -54,8 +54,11 @@ pub const VERSION: i32 = 409;
 pub fn version_number(release: &str) -> Option<i32> {
     const V4_0_0: i32 = 213;
     let mut parts = release.split(['.', '-']).map(str::parse::<u8>);
+    // Read the three one-digit parts as one number, such as 533 for `5.3.3`.
     let mut next_digit = || parts.next()?.ok().filter(|part| *part < 10).map(i32::from);
     let digits = next_digit()? * 100 + next_digit()? * 10 + next_digit()?;
+
+    // Each release takes two version numbers, because its snapshot has one too.
     (400..600)
         .contains(&digits)
         .then(|| (digits - 400) * 2 + V4_0_0)
@@ -74,6 +77,7 @@ pub fn version_name(version: i32) -> String {
         return "HIGHER_VERSION".to_owned();
     }
 
+    // The digits of `release` are the major, minor and patch version: 533 is `5.3.3`.
     let release = (version - V4_0_0_SNAPSHOT) / 2 + 400;
     let is_final = version % 2 == 1;
     let suffix = if is_final { "" } else { "_SNAPSHOT" };

@@ -45,7 +45,7 @@ pub const SHARED: &str = "Shared";
 pub const EXCLUSIVE: &str = "Exclusive";
 /// Group attribute: the maximum number of subscriptions per client, or -1 for no limit.
 pub const CLIENT_QUOTA: &str = "lite.sub.client.quota";
-/// Group attribute that limits an event queue in upstream's broker.
+/// Group attribute: the maximum length of a client's event queue in upstream's broker.
 pub const CLIENT_MAX_EVENT_COUNT: &str = "lite.sub.client.max.event.cnt";
 /// Group attribute: whether the offset in a lite topic is reset to the start when one subscriber
 /// replaces another.

@@ -208,6 +208,7 @@ impl<'a> BigEndianSliceReader<'a> {
         self.array().map(i64::from_be_bytes)
     }
 
+    /// Reads `length` bytes. `None` stands for a length field that was negative, and is an error.
     fn bytes(&mut self, length: Option<usize>) -> Result<&'a [u8], DecodeError> {
         let (value, rest) = length
             .and_then(|length| self.0.split_at_checked(length))
@@ -236,6 +237,7 @@ impl<'a> MessageRecordView<'a> {
     ///
     /// If the record is truncated, or its magic number or size is wrong.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, DecodeError> {
+        // A record begins with its total size, which includes the four bytes of the size field.
         let size = usize::try_from(BigEndianSliceReader(bytes).i32()?)
             .map_err(|_| DecodeError::Truncated)?;
         let mut fields = BigEndianSliceReader(bytes.get(4..size).ok_or(DecodeError::Truncated)?);
@@ -257,7 +259,8 @@ impl<'a> MessageRecordView<'a> {
         let reconsume_times = fields.i32()?;
         let prepared_transaction_offset = fields.i64()?;
 
-        // The variable-length fields must fill the rest of the record exactly.
+        // Body, topic and properties each follow their own length field, and together must fill the
+        // rest of the record exactly.
         let body_length = usize::try_from(fields.i32()?).ok();
         let body = fields.bytes(body_length)?;
         let topic_length = if magic == MAGIC_V1 {
@@ -414,6 +417,8 @@ impl MessageRecord<'_> {
         } else {
             1
         };
+
+        // The fixed-width fields other than the two hosts and the topic's length take 74 bytes.
         74 + host_len(self.born_host)
             + host_len(self.store_host)
             + self.body.len()
@@ -422,7 +427,8 @@ impl MessageRecord<'_> {
             + self.properties.len()
     }
 
-    /// Appends the record.
+    /// Appends the record to `out` in the CommitLog format, which [`MessageRecordView::parse`]
+    /// reads.
     ///
     /// # Errors
     ///
@@ -437,7 +443,8 @@ impl MessageRecord<'_> {
         let size = i32::try_from(self.encoded_len())
             .map_err(|_| MessageRecordEncodeError::Body(self.body.len()))?;
 
-        let has_long_topic = self.topic.len() > MAX_V1_TOPIC;
+        // The IPv6 bits tell readers how wide each host field is, so derive them from the
+        // addresses.
         let mut flags = self.sys_flag & !(sys_flag::BORN_HOST_V6 | sys_flag::STORE_HOST_V6);
         if self.born_host.is_ipv6() {
             flags |= sys_flag::BORN_HOST_V6;
@@ -448,6 +455,8 @@ impl MessageRecord<'_> {
 
         out.reserve(size as usize);
         out.extend_from_slice(&size.to_be_bytes());
+        // The magic number tells readers whether the topic's length takes one byte or two.
+        let has_long_topic = self.topic.len() > MAX_V1_TOPIC;
         let magic = if has_long_topic { MAGIC_V2 } else { MAGIC_V1 };
         out.extend_from_slice(&magic.to_be_bytes());
         out.extend_from_slice(&body_crc(self.body).to_be_bytes());
@@ -463,6 +472,7 @@ impl MessageRecord<'_> {
         out.extend_from_slice(&self.reconsume_times.to_be_bytes());
         out.extend_from_slice(&self.prepared_transaction_offset.to_be_bytes());
 
+        // Body, topic and properties each follow their own length field.
         out.extend_from_slice(&(self.body.len() as i32).to_be_bytes());
         out.extend_from_slice(self.body);
         if has_long_topic {
@@ -507,7 +517,9 @@ pub fn next_separator(text: &[u8], mut position: usize) -> usize {
     // Scan eight bytes at a time.
     while let Some(chunk) = text.get(position..).and_then(<[u8]>::first_chunk) {
         let word = u64::from_le_bytes(*chunk);
-        // Marks bytes below 3. Only the lowest mark is reliable.
+        // The separators are the bytes 1 and 2. Subtracting 3 from every byte sets the high bit in
+        // `marks` for each byte below 3. Only the lowest mark is reliable, because a borrow can
+        // also mark the bytes above it.
         let marks = word.wrapping_sub(3 * LOW) & !word & HIGH;
         if marks == 0 {
             position += 8;
@@ -568,7 +580,8 @@ impl MessagePropertyFinder {
             let match_start = text.len() - rest.len() + index;
             rest = &rest[index + self.0.needle().len()..];
 
-            // A match elsewhere is the end of a longer name, or a part of a value.
+            // The needle can also match the end of a longer name or a part of a value. Only a match
+            // at the start of an entry is the property.
             let starts_entry = match_start == 0 || text[match_start - 1] == PROPERTY_SEPARATOR;
             if starts_entry {
                 let end = memchr::memchr(PROPERTY_SEPARATOR, rest).unwrap_or(rest.len());
@@ -765,11 +778,13 @@ pub fn push_batch_message(
             message.properties.len(),
         ));
     }
+
+    // The fixed-width fields take 22 bytes: size, magic number, CRC, flag and the two lengths.
     let size = i32::try_from(22 + message.body.len() + message.properties.len())
         .map_err(|_| MessageRecordEncodeError::Body(message.body.len()))?;
 
     out.extend_from_slice(&size.to_be_bytes());
-    out.extend_from_slice(&[0; 8]);
+    out.extend_from_slice(&[0; 8]); // The magic number and the CRC, which readers ignore.
     out.extend_from_slice(&message.flag.to_be_bytes());
     out.extend_from_slice(&(message.body.len() as i32).to_be_bytes());
     out.extend_from_slice(message.body);

@@ -140,8 +140,11 @@ impl Namespace {
         [prefixes, &self.0, SEPARATOR, rest].concat()
     }
 
-    /// Returns the qualified name of a topic. `group` is the unqualified consumer group of the
-    /// request, which is needed to find where the group ends in `%RETRY%group_topic`.
+    /// Returns the qualified name of a topic.
+    ///
+    /// A POP retry topic (`%RETRY%group+topic` or `%RETRY%group_topic`) contains two names, and
+    /// both are qualified. Names may contain `_` themselves, so the second form is recognized only
+    /// with the help of `group`, the unqualified consumer group of the request.
     pub fn qualify_topic(&self, topic: &str, group: Option<&str>) -> String {
         let group_len = topic
             .strip_prefix(RETRY_GROUP_TOPIC_PREFIX)
@@ -161,6 +164,9 @@ impl Namespace {
 
     /// Returns the qualified names that `topic` may stand for in a request that names no group, the
     /// most likely first.
+    ///
+    /// Without the group, any `_` in a retry topic may be the separator of `%RETRY%group_topic`, so
+    /// each `_` adds a candidate.
     pub fn topic_candidates<'a>(&'a self, topic: &'a str) -> impl Iterator<Item = String> + 'a {
         let is_retry = topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) && topic.len() <= u8::MAX.into();
         let separators = topic.match_indices('_').take_while(move |_| is_retry);
@@ -226,8 +232,7 @@ fn rename_in_properties<E>(
             continue;
         };
 
-        // Keep the key and the trailing separator, and rename the comma-separated names between
-        // them.
+        // Copy the key, then the renamed comma-separated names, then the trailing separator.
         out.extend_from_slice(&text[..text.len() - names.len()]);
         for (index, name) in names.split(',').enumerate() {
             if index > 0 {

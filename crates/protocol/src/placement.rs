@@ -94,20 +94,26 @@ impl OrderTopicQueueCounts {
     /// newest entry is kept, unless the user has declared the group lost (`lost_groups`), which
     /// sets its count to 0.
     pub fn merge(&mut self, responses: &[(&str, Option<Self>)], lost_groups: &[&str]) {
-        let lists = responses.iter().filter_map(|(_, list)| list.as_ref());
-        for (group, entry) in lists.flat_map(|list| &list.0) {
+        // Keep the newest entry that any response has for each group.
+        let reported_counts = responses.iter().filter_map(|(_, counts)| counts.as_ref());
+        for (group, entry) in reported_counts.flat_map(|counts| &counts.0) {
             let local_entry = self.0.entry(group.clone()).or_default();
             *local_entry = (*local_entry).max(*entry);
         }
 
+        // A group that has responded is not lost, whatever the user has declared.
         for group in lost_groups {
             if responses.iter().all(|(name, _)| name != group) {
                 self.set(group, 0);
             }
         }
 
-        for (group, list) in responses {
-            self.set(group, list.as_ref().map_or(0, |list| list.queues_of(group)));
+        // Each group that has responded decides its own count.
+        for (group, counts) in responses {
+            self.set(
+                group,
+                counts.as_ref().map_or(0, |counts| counts.queues_of(group)),
+            );
         }
     }
 }

@@ -98,7 +98,7 @@ impl Default for LogicQueueMappingItem {
 }
 
 impl TopicQueueMappingDetail {
-    /// The logical and the physical id of each queue that this broker has now.
+    /// Iterates over the queues that this broker currently hosts, as `(logical id, physical id)`.
     pub fn queues(&self) -> impl Iterator<Item = (i32, i32)> {
         self.hosted_queues.iter().filter_map(|(logical, items)| {
             let current = items.last().filter(|item| item.bname == self.bname)?;

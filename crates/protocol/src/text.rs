@@ -40,7 +40,7 @@ impl<'a> EscapedHeaderText<'a> {
         self.escaped
     }
 
-    /// An upper limit of the decoded length.
+    /// An upper bound of the decoded length.
     pub fn max_len(&self) -> usize {
         self.bytes.len()
     }
@@ -57,8 +57,7 @@ impl<'a> EscapedHeaderText<'a> {
     /// The decoded text. It is borrowed if it has no escapes and is valid UTF-8.
     pub fn to_cow(&self) -> Cow<'a, str> {
         if !self.escaped {
-            // The strict check is much faster than the function that replaces invalid characters,
-            // so it is tried first.
+            // Try `from_utf8` first, because it is much faster than `from_utf8_lossy`.
             return match std::str::from_utf8(self.bytes) {
                 Ok(text) => Cow::Borrowed(text),
                 Err(_) => String::from_utf8_lossy(self.bytes),
@@ -89,8 +88,9 @@ impl<'a> EscapedHeaderText<'a> {
     }
 }
 
-/// Decodes JSON escapes. An unknown escape stands for the escaped byte itself, and half of a
-/// surrogate pair for U+FFFD.
+/// Appends `bytes` to `out` with their JSON escapes decoded. An unknown escape stands for the
+/// escaped byte itself, and half of a surrogate pair for U+FFFD. A backslash at the very end is
+/// dropped.
 fn unescape(mut bytes: &[u8], out: &mut Vec<u8>) {
     while let Some(index) = find_quote_or_backslash(bytes, 0) {
         out.extend_from_slice(&bytes[..index]);
@@ -112,14 +112,16 @@ fn unescape(mut bytes: &[u8], out: &mut Vec<u8>) {
             b'r' => out.push(b'\r'),
             b't' => out.push(b'\t'),
             b'u' => {
-                // Fast path for the property separators, which are frequent in every send request.
+                // Fast path for `\u0000` to `\u0009`. These include the property separators (1 and
+                // 2), which are frequent in every send request.
                 if let Some(&[b'0', b'0', b'0', digit @ b'0'..=b'9']) = bytes.first_chunk() {
                     out.push(digit - b'0');
                     bytes = &bytes[4..];
                     continue;
                 }
 
-                // A high surrogate combines with the low surrogate that follows it.
+                // The escape holds one UTF-16 code unit. If it is a high surrogate and the next
+                // escape is a low surrogate, the two form one character.
                 let unit = hex4(bytes);
                 bytes = bytes.get(4..).unwrap_or_default();
                 let mut scalar = unit;
@@ -139,8 +141,8 @@ fn unescape(mut bytes: &[u8], out: &mut Vec<u8>) {
                     }
                 }
             }
-            // fastjson 1.1, which clients of 3.x use, writes the separators of properties like
-            // this.
+            // fastjson 1.1, which clients of 3.x use, writes the property separators as `\1` and
+            // `\2`.
             b'0'..=b'7' => out.push(kind - b'0'),
             b'v' => out.push(0x0B),
             other => out.push(other),
@@ -174,7 +176,9 @@ pub(super) fn find_quote_or_backslash(input: &[u8], mut position: usize) -> Opti
     const HIGH: u64 = u64::from_ne_bytes([0x80; 8]);
     let mut rest = input.get(position..)?;
 
-    // Eight bytes at a time. Only the lowest marked byte is reliable.
+    // Scan eight bytes at a time. The XOR turns each matching byte into zero, and subtracting 1
+    // from every byte then sets the high bit in `marks` for each zero byte. Only the lowest mark is
+    // reliable, because a borrow can also mark the bytes above it.
     while let Some((chunk, after)) = rest.split_first_chunk() {
         let word = u64::from_le_bytes(*chunk);
         let quote = word ^ QUOTE;

@@ -1,5 +1,6 @@
-//! Message traces: the records in the bodies of the trace topic (upstream `TraceDataEncoder`). Tools
-//! find them by the keys of the trace message, which are the ids and keys of the traced messages.
+//! Message traces: the records in the bodies of the trace topic (upstream `TraceDataEncoder`).
+//! Tools find them by the keys of the trace message, which are the ids and keys of the traced
+//! messages.
 //!
 //! ```
 //! use protocol::trace::{TraceRecord, TraceType, decode};
@@ -96,8 +97,11 @@ pub fn field_text(text: &str) -> String {
 }
 
 impl TraceRecord {
-    /// Encodes the record with its terminator. Java's decoders drop trailing empty fields and then
-    /// fail, so a `SubBefore` record needs a `client_host`.
+    /// Encodes the record as its fields joined by `0x01`, followed by `0x02`. The first field is
+    /// the type, which determines the other fields and their order.
+    ///
+    /// A `SubBefore` record needs a `client_host`, which is its last field: Java's decoders drop
+    /// trailing empty fields, and then fail because a field is missing.
     pub fn encode(&self) -> String {
         let time = &self.time_ms.unwrap_or(0).to_string();
         let cost = &self.cost_ms.to_string();
@@ -154,12 +158,20 @@ impl TraceRecord {
             line += &field_text(field);
             line.push(FIELD_SEPARATOR);
         }
+
+        // The last field is followed by the terminator instead of a separator.
         line.pop();
         line.push(RECORD_END);
         line
     }
 
+    /// Decodes one record without its terminator, with the field order of [`Self::encode`]. Fields
+    /// that are missing get their defaults.
+    ///
+    /// Returns `None` if the type is unknown or the record has no message id.
     fn decode(line: &str) -> Option<Self> {
+        // The longest record has 15 fields. A 16th part takes any further fields, which are
+        // ignored.
         let fields: Vec<&str> = line.splitn(16, FIELD_SEPARATOR).collect();
         let field = |index: usize| fields.get(index).copied().unwrap_or_default();
         let text = |index| field(index).to_owned();

@@ -116,9 +116,10 @@ pub trait RaftEntryLog {
     /// and the leader resends the entries. The call may block briefly.
     fn has_room(&mut self, bytes: u64) -> bool;
 
-    /// Appends an entry on a follower. `entry.index` is `last_index() + 1`. If `entry.phy_offset` is
-    /// the beginning of the next segment, the rest of the current one is filled with a blank
-    /// record, as upstream does. [`RaftEntryLog::has_room`] was true before.
+    /// Appends an entry on a follower. `entry.index` is `last_index() + 1`. If `entry.phy_offset`
+    /// is the beginning of the next segment, the rest of the current one is filled with a blank
+    /// record, as upstream does. The member calls this only after [`RaftEntryLog::has_room`] has
+    /// returned `true`.
     fn append(&mut self, entry: &RaftEntryDescriptor, frame: &[u8]) -> io::Result<()>;
 
     /// Appends an entry that Raft itself has created, rather than the send path. Called only on the
@@ -150,7 +151,7 @@ pub trait RaftEntryLog {
 
 /// Where the [`HardState`] is stored.
 pub trait HardStateStore {
-    /// Replaces the state. The new state is durable when the call returns, also under ASYNC_FLUSH.
+    /// Replaces the state. The new state is durable when the call returns, even under ASYNC_FLUSH.
     fn save(&mut self, state: &HardState) -> io::Result<()>;
 }
 
@@ -412,6 +413,7 @@ impl HardState {
         let commit = reader.u64()?;
         let incarnation = reader.u64()?;
 
+        // There is at least one configuration, and the start indices are strictly ascending.
         let count = reader.u32()? as usize;
         if count == 0 || count > MAX_CONFS {
             return None;
@@ -419,15 +421,16 @@ impl HardState {
         let mut memberships: Vec<(u64, Membership)> = Vec::new();
         for _ in 0..count {
             let start_index = reader.u64()?;
-            if memberships
+            let is_out_of_order = memberships
                 .last()
-                .is_some_and(|(last, _)| *last >= start_index)
-            {
+                .is_some_and(|(previous_start_index, _)| *previous_start_index >= start_index);
+            if is_out_of_order {
                 return None;
             }
             memberships.push((start_index, Membership::take(&mut reader)?));
         }
 
+        // Trailing bytes make the state invalid.
         reader.0.is_empty().then_some(Self {
             term,
             vote,

@@ -24,8 +24,8 @@ pub struct AssignedRaftIndex {
     pub term: u64,
     /// The entry's index.
     pub index: u64,
-    /// Whether this is the only frame that is waiting for the group's thread. The caller then wakes
-    /// that thread.
+    /// Whether no earlier frame was waiting for the group's thread. The caller must then wake that
+    /// thread; otherwise the caller for the earlier frame has done so.
     pub must_wake_raft_thread: bool,
 }
 
@@ -90,6 +90,11 @@ impl RaftProposalGate {
         self.stamp_if(|t, i| (t, i) == (term, index), kind, position, len)
     }
 
+    /// Assigns the next index to the frame of `len` bytes at `phy_offset`, and queues the frame for
+    /// the group's thread.
+    ///
+    /// Rejects the frame if the gate is closed, if `is_expected` returns `false` for the term and
+    /// index that the frame would get, or if too many bytes before the frame are uncommitted.
     fn stamp_if(
         &self,
         is_expected: impl FnOnce(u64, u64) -> bool,
@@ -104,13 +109,17 @@ impl RaftProposalGate {
         if !is_expected(state.term, state.next_index) {
             return Err(RaftProposalRejection::NotLeader);
         }
-        if phy_offset.saturating_sub(state.committed_phy_offset) > self.max_uncommitted_bytes {
+        let uncommitted_bytes = phy_offset.saturating_sub(state.committed_phy_offset);
+        if uncommitted_bytes > self.max_uncommitted_bytes {
             return Err(RaftProposalRejection::Full);
         }
 
         let term = state.term;
         let index = state.next_index;
         state.next_index += 1;
+
+        // If the queue is not empty, the group's thread has already been woken for an earlier
+        // frame.
         let must_wake_raft_thread = state.entries_for_raft_thread.is_empty();
         state.entries_for_raft_thread.push(RaftEntryDescriptor {
             index,
@@ -156,8 +165,8 @@ impl RaftProposalGate {
         self.state.lock().closed_reason = Some(rejection);
     }
 
-    /// Takes the frames that got an index, in order. `into` must be empty; the gate keeps its
-    /// memory for later frames.
+    /// Moves the frames that have been assigned an index to `into`, in order. `into` must be empty,
+    /// because the gate reuses its allocation for later frames.
     pub fn take(&self, into: &mut Vec<RaftEntryDescriptor>) {
         debug_assert!(into.is_empty());
         std::mem::swap(&mut self.state.lock().entries_for_raft_thread, into);

@@ -29,7 +29,9 @@ pub use eligibility::{LeaderIneligibility, stall_timeout};
 use entries::{ReceivedRaftEntries, watermark};
 pub use flow_control::MAX_INFLIGHT_CATCHING_UP;
 use messages::to_raft;
-use transfer::{FIRST_OFFER_TICKS, LeaderTransferState, OFFER_TICKS, PREFER_TICKS};
+use transfer::{
+    FAILED_TAKEOVER_RETRY_TICKS, FIRST_OFFER_TICKS, LeaderTransferState, OFFER_RETRY_TICKS,
+};
 use votes::VoteTally;
 
 /// Milliseconds between two ticks.
@@ -56,17 +58,18 @@ pub struct RaftSettings {
     /// The preferred leader (`preferredLeaderId`), to which any other leader transfers the
     /// leadership.
     ///
-    /// The library's priorities are not used. With them, a preferred member would reject a
-    /// candidate with a better log, and no member could be elected if the preferred one cannot.
+    /// The library's election priorities are not used for this. With them, the preferred member
+    /// would refuse to vote even for a candidate with a better log, so that no member could be
+    /// elected whenever the preferred member cannot win itself.
     pub preferred_leader: Option<u64>,
     /// The shortest time without a message from the leader before a member campaigns. It must
     /// exceed [`LEADERLESS_ELECTION_TICKS`]. Each election timeout is drawn at random between this
     /// value and twice this value.
     ///
     /// The timeout matters only when a leader is silent, because its machine has lost power or the
-    /// network, or because it gets no CPU time. In the last case an election would only make things
-    /// worse. A process that exits closes its connections, and [`RaftMember::peer_lost`] then
-    /// starts an election at once.
+    /// network, or because it gets no CPU time. It should be generous, since an election only makes
+    /// things worse when CPU time is short. A leader that exits is detected without the timeout:
+    /// its connections close, and [`RaftMember::peer_lost`] starts an election at once.
     pub election_timeout: Duration,
     /// Whether the log may have lost acknowledged entries (the broker's `may_have_lost`).
     pub may_have_lost_entries: bool,
@@ -183,13 +186,15 @@ pub struct RaftStatus {
 const MAX_LAG_ENTRIES: u64 = 4096;
 /// The hard state is saved after this many committed entries, which bounds how many entries a
 /// restart has to reread.
-const SAVE_ENTRIES: u64 = 65_536;
-/// The most uncommitted data that the library accepts. The data of an entry is a small part of its
-/// frame's length, so the limit of the gate is reached long before.
+const SAVE_INTERVAL_ENTRIES: u64 = 65_536;
+/// The library's limit on the total weight of uncommitted entries. The weight of an entry is the
+/// length of the data that the library sees, which is a small fraction of the frame's length. The
+/// gate therefore reaches its own limit long before this one.
 const MAX_UNCOMMITTED_WEIGHT: u64 = 64 * 1024 * 1024;
-/// The limit on the data of the entries in one message.
+/// The limit on the total weight of the entries in one message (see [`MAX_UNCOMMITTED_WEIGHT`]).
 const MAX_MESSAGE_WEIGHT: u64 = 64 * 1024;
-/// The limit on the data of the entries that are applied in one round.
+/// The limit on the total weight of the entries that are applied in one round (see
+/// [`MAX_UNCOMMITTED_WEIGHT`]).
 const MAX_COMMITTED_WEIGHT: u64 = 4 * 1024 * 1024;
 
 /// Why a member cannot start or continue.
@@ -216,7 +221,8 @@ pub enum RaftAdminRequestError {
     Busy,
     /// The member does not exist, exists already, or has another role than the request needs.
     Member(u64),
-    /// The member lacks too many entries to lead or to vote.
+    /// The member is not ready to lead or to vote: it lacks too many entries, has been silent, or
+    /// is still recovering.
     Lagging {
         /// The id of the member.
         id: u64,
@@ -224,7 +230,7 @@ pub enum RaftAdminRequestError {
         lag: u64,
     },
     /// The member must not lead now ([`LeaderIneligibility`]).
-    Unfit(u64),
+    Ineligible(u64),
     /// After the change too few voters would be reachable.
     Quorum {
         /// Voters that are reachable.
@@ -242,7 +248,7 @@ impl RaftAdminRequestError {
             Self::Busy => "another change of the group is on its way".to_owned(),
             Self::Member(id) => format!("{} is not eligible for this change", name_of(id)),
             Self::Lagging { id, lag } => format!("{} is {lag} entries behind", name_of(id)),
-            Self::Unfit(id) => format!(
+            Self::Ineligible(id) => format!(
                 "{} cannot lead now: it is stopping, or its disk is or has just been full or stalled",
                 name_of(id)
             ),
@@ -312,11 +318,13 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     /// Whether this member knows where its log begins. A member with an empty volume learns it from
     /// the leader.
     knows_log_start: bool,
-    /// The index and term that this member must reach to recover. The index is a commit index that
-    /// the leader read after this member started. For a member with an empty volume, it is the
-    /// index of an entry that was written after this member started.
+    /// The `(index, term)` that this member must reach to recover, from the leader's rejoin
+    /// response. Normally the index is a commit index that the leader read after this member
+    /// started. For a member with an empty volume, it is the index of an entry that was written
+    /// after this member started.
     recovery_target: Option<(u64, u64)>,
-    read_index_request_tick: u64,
+    /// The tick at which this member last sent a rejoin request.
+    last_rejoin_request_tick: u64,
     /// The tick at which the last message of each other member arrived.
     last_heard_tick_by_peer: BTreeMap<u64, u64>,
     /// Followers that have not responded since the last heartbeat to them.
@@ -325,7 +333,8 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     last_quorum_tick: u64,
     /// The newest session of each other member.
     incarnation_by_peer: BTreeMap<u64, u64>,
-    /// Sessions of followers whose progress was already reset.
+    /// For each follower that has asked to rejoin: the session for which this leader has already
+    /// reset the follower's progress.
     rejoined_incarnation_by_peer: BTreeMap<u64, u64>,
     /// For each member with an empty volume: its incarnation, and the index of an entry that was
     /// written after that member started.
@@ -352,8 +361,8 @@ pub struct RaftMember<L: RaftEntryLog, F> {
 }
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
-    /// Creates a member over its log. `saved` is the content of its state file; without one the
-    /// member begins as [`RaftMemberDataLossState::Empty`].
+    /// Creates a member over its log, and starts a new session. `saved` is the content of its state
+    /// file; without one the member begins as [`RaftMemberDataLossState::Empty`].
     pub fn new(
         settings: RaftSettings,
         saved: Option<HardState>,
@@ -361,6 +370,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         mut hard_state_store: F,
         gate: Arc<RaftProposalGate>,
     ) -> Result<Self, RaftMemberError> {
+        // Save the new incarnation before any message can carry it.
         let hard_state = initial_hard_state(&settings, saved, &log)?;
         hard_state_store.save(&hard_state)?;
 
@@ -379,6 +389,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             ..raft::Config::default()
         };
 
+        // A member with an empty volume has to learn from the leader where the log starts.
         let knows_log_start =
             hard_state.data_loss_state != RaftMemberDataLossState::Empty || log.last_index() > 0;
         let reported_commit = watermark(&log, hard_state.commit).ok_or(RaftMemberError::State(
@@ -419,7 +430,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             granted_vote: None,
             knows_log_start,
             recovery_target: None,
-            read_index_request_tick: 0,
+            last_rejoin_request_tick: 0,
             last_heard_tick_by_peer: BTreeMap::new(),
             peers_owing_heartbeat_response: BTreeSet::new(),
             last_quorum_tick: 0,
@@ -434,7 +445,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             last_persist_progress_tick: 0,
             ineligible_to_lead_since_tick: None,
             random_election_timeout_ticks: 0,
+            // No member starts as the leader, so this value forces the first draw below.
             state_at_last_timeout_draw: (0, StateRole::Leader, 0),
+            // Mix in the id, so that members with the same seed draw different timeouts.
             rng_state: settings.election_timeout_seed
                 ^ settings.id.wrapping_mul(0x9e37_79b9_7f4a_7c15),
         };
@@ -491,56 +504,67 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Advances the time by one tick ([`TICK_MS`]).
+    /// Advances the time by one tick ([`TICK_MS`]). This may start a campaign, send heartbeats, or
+    /// make a leader step down.
     pub fn tick(&mut self) -> Result<(), RaftMemberError> {
         self.ticks_since_start += 1;
 
         self.track_persistence();
+
+        // The library campaigns in the tick in which the election timeout expires. To prevent a
+        // campaign, that tick has to be withheld from the library.
         let must_not_campaign = self.must_not_campaign();
         let raft = &mut self.raw_node.raft;
         let is_leader = raft.state == StateRole::Leader;
         let is_about_to_campaign =
             !is_leader && raft.election_elapsed + 1 >= self.random_election_timeout_ticks;
-        let has_timer_fired = if is_about_to_campaign && must_not_campaign {
-            // Skip the library's tick, but count the time: the old leader's lease must still
-            // expire.
+        let has_election_timer_fired = if is_about_to_campaign && must_not_campaign {
+            // Still count the time. The library refuses to vote for other candidates until an
+            // election timeout has passed since it last heard from the leader.
             raft.election_elapsed += 1;
             if self.is_stopping {
-                // Forget the leader, or this member would delay its stop to forward requests to it.
+                // Forget the silent leader. Otherwise this member would delay its shutdown in order
+                // to forward requests to that leader.
                 raft.leader_id = raft::INVALID_ID;
             }
             false
         } else {
+            // `tick` also returns `true` for a leader's timers, which start no campaign.
             self.raw_node.tick() && !is_leader
         };
 
-        self.randomize_election_timeout(has_timer_fired);
+        self.randomize_election_timeout(has_election_timer_fired);
         self.advance(None)?;
         self.step_down_without_recovered_quorum()?;
         self.step_down_if_ineligible()?;
-        self.follow_up()?;
+        self.run_follow_ups()?;
 
-        if self.raw_node.raft.raft_log.applied >= self.saved_commit_index + SAVE_ENTRIES {
+        // Save the commit index now and then, so that a restart has few entries to reread.
+        if self.raw_node.raft.raft_log.applied >= self.saved_commit_index + SAVE_INTERVAL_ENTRIES {
             self.save()?;
         }
         Ok(())
     }
 
-    /// Handles a message from a peer. `frames` holds the concatenated frames of its entries. A
-    /// message that no correct member would send is dropped, as if it had been lost.
+    /// Handles a message from a peer. `frames` holds the concatenated frames of its entries.
+    ///
+    /// A message that no correct member would send is dropped, as if it had been lost. Fails if the
+    /// message shows that the leader lacks an entry that this member has committed.
     pub fn step(
         &mut self,
         mut message: RaftPeerMessage,
         frames: &[u8],
     ) -> Result<(), RaftMemberError> {
-        if message.to == self.id
-            && message.from != self.id
-            && message.to_incarnation > self.incarnation()
-        {
+        // The sender may remember a higher incarnation of this member, from before its volume was
+        // emptied. Move past that number, or the sender would drop this session's messages as
+        // stale.
+        let is_from_peer_to_self = message.to == self.id && message.from != self.id;
+        if is_from_peer_to_self && message.to_incarnation > self.incarnation() {
             self.bump_incarnation(message.to_incarnation)?;
         }
 
-        // Earlier read errors have only caused delays, so discard them.
+        // Discard any earlier read error, so that the checks below see only errors that this
+        // message causes. The earlier failure has merely delayed the library, which retries.
         let _ = self.raw_node.store().take_read_error();
         if !self.admit(&mut message, frames) {
             return Ok(());
@@ -558,12 +582,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         match message.kind {
             RaftPeerMessageType::Rejoin => self.handle_rejoin(&message)?,
             RaftPeerMessageType::RejoinResponse => {
-                if message.context == self.rejoin_context()
-                    && message.term == self.raw_node.raft.term
-                {
+                let answers_current_request = message.context == self.rejoin_context()
+                    && message.term == self.raw_node.raft.term;
+                if answers_current_request {
                     self.recovery_target = Some((message.index, message.term));
                 }
             }
+            // A snapshot at index 0 replaces no entries. It only tells a member with an empty
+            // volume the group's first configuration.
             RaftPeerMessageType::Snapshot
                 if message
                     .snapshot
@@ -572,11 +598,13 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             {
                 self.adopt_first_membership(&message)?;
             }
+            // A granted vote may have to be deferred, so it does not go straight to the library.
             RaftPeerMessageType::VoteResponse | RaftPeerMessageType::PreVoteResponse
                 if !message.reject =>
             {
                 self.count_vote(message)?
             }
+            // Responses to the leader of the current term are subject to flow control.
             RaftPeerMessageType::HeartbeatResponse if is_to_leader => {
                 self.step_heartbeat_response(to_raft(message, &[], None))?;
             }
@@ -589,16 +617,18 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
         self.randomize_election_timeout(false);
         self.advance(None)?;
-        self.follow_up()
+        self.run_follow_ups()
     }
 
-    /// Passes a message to the library, and writes the entries or the snapshot that it accepts.
+    /// Passes a message to the library, and writes the entries or the snapshot that it accepts. If
+    /// the message came from the leader, a recovering member then asks to rejoin.
     #[inline]
     fn step_and_advance(
         &mut self,
         mut message: RaftPeerMessage,
         frames: &[u8],
     ) -> Result<(), RaftMemberError> {
+        // Keep everything that is needed after `to_raft` has consumed the message.
         let entries = std::mem::take(&mut message.entries);
         let snapshot = message.snapshot.take();
         let from = message.from;
@@ -610,9 +640,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
         self.step_raft(to_raft(message, &entries, snapshot.as_deref()))?;
         if compares_logs {
-            // After a failed read the library would drop acknowledged entries.
+            // The library has compared this member's log with the leader's. It takes a failed read
+            // for a mismatch, and would then drop acknowledged entries, so stop before anything is
+            // written.
             self.raw_node.store().take_read_error()?;
         }
+
+        // A recovering member may recover without a rejoin response if all voters elected the
+        // leader.
         if is_leader_message && was_elected_unanimously && term == self.raw_node.raft.term {
             self.unanimous_election_term = Some(term);
         }
@@ -631,14 +666,15 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Tells the member that [`RaftEntryLog::persisted`] may have moved.
     pub fn persisted(&mut self) -> Result<(), RaftMemberError> {
         self.advance(None)?;
-        self.follow_up()
+        self.run_follow_ups()
     }
 
-    /// The state of a member, for operators and metrics.
+    /// Returns the state of this member, for operators and metrics.
     pub fn status(&self) -> RaftStatus {
         let raft = &self.raw_node.raft;
         let store = self.raw_node.store();
 
+        // Only the leader tracks the progress of the other members.
         let mut peers: Vec<RaftPeerStatus> = Vec::new();
         if self.leadership.is_some() {
             peers.extend(raft.prs().iter().filter(|&(&id, _)| id != self.id).map(
@@ -669,7 +705,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         }
     }
 
-    /// Number of entries that the library keeps in memory. It is limited even if the disk hangs.
+    /// The number of entries that the library keeps in memory. It stays bounded even if the disk
+    /// hangs.
     pub fn unstable(&self) -> usize {
         self.raw_node.raft.raft_log.unstable.entries.len()
     }
@@ -769,6 +806,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.randomize_election_timeout(false);
             self.check_leadership()?;
 
+            // Save a changed term or vote. A changed commit index alone need not be durable.
             if let Some(hard_state) = ready.hs() {
                 let saved = &self.raw_node.store().hard_state;
                 if hard_state.term != saved.term || hard_state.vote != saved.vote {
@@ -776,6 +814,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 }
             }
 
+            // The library sees only part of a snapshot and no frames, so the content to write comes
+            // from `received`.
             let has_snapshot = !ready.snapshot().is_empty();
             if has_snapshot {
                 let snapshot =
@@ -788,6 +828,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 self.install_snapshot(snapshot)?;
             }
 
+            // Write the entries, and remember the index that must be persisted before this `Ready`
+            // counts as persisted. Without entries that index is 0, which needs no waiting.
             let entries = ready.take_entries();
             let mut last_index = 0;
             if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
@@ -799,16 +841,22 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 last_index,
             });
 
+            // The library wants its "persisted messages" held back until the `Ready` is durable.
+            // They can be taken now: the term and vote are saved, and `send_raft_message` holds
+            // back each acknowledgement until its entries are persisted.
             let mut messages = ready.take_messages();
             messages.append(&mut ready.take_persisted_messages());
             let committed_entries = ready.take_committed_entries();
             self.raw_node.advance_append_async(ready);
+
+            // An installed snapshot is already durable and applied, so tell the library at once.
             if has_snapshot {
                 self.advance_persisted();
                 let base = self.log().base().index;
                 self.raw_node.advance_apply_to(base);
             }
 
+            // Check for recovery before sending, so that the messages carry the new state.
             self.check_recovery()?;
             for message in messages {
                 self.send_raft_message(message);
@@ -837,8 +885,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.raw_node.on_persist_ready(number);
         }
 
-        // Acknowledgements are nearly in index order. One that is queued after a higher index waits
-        // until that index is persisted.
+        // The queue is only roughly in index order. Checking just its front is still safe: an
+        // acknowledgement that is queued after one with a higher index merely waits longer.
         while self
             .acks_awaiting_persist
             .front()
@@ -866,7 +914,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Clears the leader's state, closes the gate, and drops the frames that did not become entries.
+    /// Clears the leader's state, closes the gate, and drops the frames that did not become
+    /// entries.
     fn end_leadership(&mut self) -> Result<(), RaftMemberError> {
         self.leadership = None;
         self.has_enabled_proposals = false;
@@ -891,34 +940,38 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
         if self.ineligible_to_lead_since_tick.is_some() {
             // This member was elected although it must not lead, usually because no other member
-            // could be. It offers the leadership to another member at once.
+            // could be. Offer the leadership at once, and restart the period after which an
+            // ineligible leader steps down.
             self.next_leader_transfer_tick = self.ticks_since_start;
             self.ineligible_to_lead_since_tick = Some(self.ticks_since_start);
         } else {
             self.next_leader_transfer_tick = self.ticks_since_start + FIRST_OFFER_TICKS;
         }
 
+        // A sole voter receives no votes to count, but its election is unanimous.
         if self.raw_node.raft.prs().is_singleton() {
             self.unanimous_election_term = Some(self.raw_node.raft.term);
         }
         if !self.is_recovered() {
-            // A member that may not acknowledge is elected only if all voters voted for it, so no
-            // member has more entries.
+            // A recovering member is elected only if all voters voted for it. No member has more
+            // entries than it has, so it has nothing left to recover.
             self.recover()?;
         }
         Ok(())
     }
 
     /// Runs at the end of every call: checks whether this member has recovered, opens the gate of a
-    /// new leader, and drives the leadership transfer.
-    fn follow_up(&mut self) -> Result<(), RaftMemberError> {
+    /// new leader, drives the leadership transfer, and reports changes of the role and commit
+    /// index.
+    fn run_follow_ups(&mut self) -> Result<(), RaftMemberError> {
         self.check_recovery()?;
         let Some(leadership) = self.leadership else {
             self.report_changes();
             return Ok(());
         };
 
-        // Once the leader's first entry is committed, so are all entries of earlier leaders.
+        // A new leader accepts frames once its first entry is committed, because all entries of
+        // earlier leaders are then committed too.
         let commit_index = self.raw_node.raft.raft_log.committed;
         if !self.has_enabled_proposals && commit_index >= leadership.first_index {
             self.has_enabled_proposals = true;
@@ -930,13 +983,15 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             Some(LeaderTransferState::Draining { to, until }) => {
                 self.continue_draining(to, until)?
             }
+            // The successor has not taken over in time, so resume leading.
             Some(LeaderTransferState::Asked { until }) if self.ticks_since_start >= until => {
                 self.end_transfer()
             }
             Some(LeaderTransferState::Asked { .. }) => {}
             None => {
                 if self.start_transfer_if_due() {
-                    return self.follow_up();
+                    // Run again, so that the new transfer begins to drain at once.
+                    return self.run_follow_ups();
                 }
             }
         }
@@ -988,10 +1043,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         };
 
         let has_started = self.transfer(transferee).is_ok();
+
+        // If the transfer has started, a next offer is needed only if the takeover fails. An
+        // eligible leader then waits long, because each attempt pauses the producers. In all other
+        // cases, retry soon.
         let retry_ticks = if has_started && self.ineligible_to_lead_since_tick.is_none() {
-            PREFER_TICKS
+            FAILED_TAKEOVER_RETRY_TICKS
         } else {
-            OFFER_TICKS
+            OFFER_RETRY_TICKS
         };
         self.next_leader_transfer_tick = self.ticks_since_start + retry_ticks;
         has_started
@@ -1006,7 +1065,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         }
 
         let commit_index = self.raw_node.raft.raft_log.committed;
-        // If the entry cannot be read, the next call tries again.
+        // If the committed entry cannot be read, nothing is reported, and the next call tries
+        // again.
         if commit_index > self.reported_commit.index
             && let Some(new_commit) = watermark(self.log(), commit_index)
         {
@@ -1047,13 +1107,20 @@ fn initial_hard_state(
         ));
     }
 
+    // The log may lack acknowledged entries if the caller says so, or if it ends before the saved
+    // commit index. `max` keeps `Empty`, which is the more severe state.
     if settings.may_have_lost_entries || state.commit > log.last_index() {
         state.data_loss_state = state.data_loss_state.max(RaftMemberDataLossState::LostTail);
     }
-    // The incarnation grows even if the clock was set back.
+
+    // The incarnation is the current time, but it must grow even if the clock was set back.
     state.incarnation = state.incarnation.saturating_add(1).max(settings.now_ms);
+
+    // Compacted entries were committed, and the library needs a commit index within the log.
     state.commit = state.commit.clamp(base.index, log.last_index());
 
+    // A term is saved before any of its entries is written, so an entry with a higher term means
+    // that the state file is outdated.
     let last_term = log.term(log.last_index());
     if last_term.is_none_or(|term| term > state.term) {
         return Err(RaftMemberError::State(

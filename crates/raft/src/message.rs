@@ -37,7 +37,7 @@ pub enum RaftPeerMessageType {
     /// The response to [`Self::Vote`].
     VoteResponse = 4,
     /// The leader's log starts after the end of the follower's log, so the follower restarts its
-    /// log at the leader's base.
+    /// log at the leader's base. At index 0, it only carries the group's first configuration.
     Snapshot = 5,
     /// Heartbeat of a leader.
     Heartbeat = 6,
@@ -47,7 +47,7 @@ pub enum RaftPeerMessageType {
     TimeoutNow = 8,
     /// A member that may not vote or acknowledge reports this, and asks for the commit index.
     Rejoin = 9,
-    /// The response to [`Self::Rejoin`], with the commit index at the time of the request.
+    /// The response to [`Self::Rejoin`], with the index that the member must reach to recover.
     RejoinResponse = 10,
     /// A candidate asks whether it would get a vote.
     PreVote = 11,
@@ -161,9 +161,15 @@ impl RaftPeerMessage {
         self.entries.iter().map(|e| u64::from(e.frame_len)).sum()
     }
 
-    /// Appends the message in big-endian form: `version type flags from to from_incarnation
-    /// to_incarnation term log_term index commit commit_term reject_hint context(1 + n) [base(24)
-    /// conf] count(4) (term(8) position(8) len(4) kind(1))*`.
+    /// Appends the message to `out`, with all numbers big-endian. Widths are in bytes:
+    ///
+    /// - `version(1) kind(1) flags(1)`
+    /// - ten fields of 8 bytes each, from `from` to `reject_hint`
+    /// - `context_len(1) context`
+    /// - only with a snapshot: `index(8) term(8) phy_offset(8) membership`
+    /// - `count(4)`, then for each entry `term(8) phy_offset(8) frame_len(4) kind(1)`
+    ///
+    /// The indices of the entries are not written, because they follow from `index`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let flags = u8::from(self.reject)
             | u8::from(self.elected_unanimously) << 1
@@ -211,60 +217,66 @@ impl RaftPeerMessage {
         }
     }
 
-    /// Decodes a message. Returns `None` for anything that no member sends: unknown versions and
-    /// types, lists that exceed their limits, entries whose terms or positions decrease, and
-    /// trailing bytes.
+    /// Decodes a message in the format of [`Self::encode`]. Returns `None` for anything that no
+    /// member sends: unknown versions, types and flags, ids or terms of 0, lists that exceed their
+    /// limits, entries whose terms or positions decrease, and trailing bytes.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut r = RaftFieldReader(bytes);
-        if r.u8()? != VERSION {
+        let mut reader = RaftFieldReader(bytes);
+        if reader.u8()? != VERSION {
             return None;
         }
-        let kind = RaftPeerMessageType::from_u8(r.u8()?)?;
-        let flags = r.u8()?;
+        let kind = RaftPeerMessageType::from_u8(reader.u8()?)?;
+        let flags = reader.u8()?;
+        // Only the lowest six bits are defined.
         if flags >= 1 << 6 {
             return None;
         }
 
-        let mut message = Self::new(kind, r.u64()?, r.u64()?);
-        message.from_incarnation = r.u64()?;
-        message.to_incarnation = r.u64()?;
-        message.term = r.u64()?;
-        message.log_term = r.u64()?;
-        message.index = r.u64()?;
-        message.commit = r.u64()?;
-        message.commit_term = r.u64()?;
-        message.reject_hint = r.u64()?;
+        let from = reader.u64()?;
+        let to = reader.u64()?;
+        let mut message = Self::new(kind, from, to);
+        message.from_incarnation = reader.u64()?;
+        message.to_incarnation = reader.u64()?;
+        message.term = reader.u64()?;
+        message.log_term = reader.u64()?;
+        message.index = reader.u64()?;
+        message.commit = reader.u64()?;
+        message.commit_term = reader.u64()?;
+        message.reject_hint = reader.u64()?;
 
         message.reject = flags & 1 != 0;
         message.elected_unanimously = flags & 2 != 0;
         message.is_sender_recovering = flags & 4 != 0;
         message.sender_started_with_empty_disk = flags & 8 != 0;
+        let has_snapshot = flags & 16 != 0;
         message.is_sender_ineligible_to_lead = flags & 32 != 0;
 
-        let context_len = r.u8()? as usize;
-        if message.from == 0 || message.to == 0 || message.term == 0 || context_len > MAX_CONTEXT {
+        // Member ids and terms start at 1.
+        let has_zero_id_or_term = message.from == 0 || message.to == 0 || message.term == 0;
+        let context_len = reader.u8()? as usize;
+        if has_zero_id_or_term || context_len > MAX_CONTEXT {
             return None;
         }
-        message.context = r.bytes(context_len)?.to_vec();
+        message.context = reader.bytes(context_len)?.to_vec();
 
-        let has_snapshot = flags & 16 != 0;
+        // A snapshot message must carry a snapshot, and no other message may.
         if has_snapshot != (kind == RaftPeerMessageType::Snapshot) {
             return None;
         }
         if has_snapshot {
             let base = RaftLogCompactionPoint {
-                index: r.u64()?,
-                term: r.u64()?,
-                phy_offset: r.u64()?,
+                index: reader.u64()?,
+                term: reader.u64()?,
+                phy_offset: reader.u64()?,
             };
-            let membership = Membership::take(&mut r)?;
+            let membership = Membership::take(&mut reader)?;
             message.snapshot = Some(Box::new(RaftSnapshotMetadata {
                 compaction_point: base,
                 membership,
             }));
         }
 
-        message.entries = message.decode_entries(&mut r)?;
+        message.entries = message.decode_entries(&mut reader)?;
         Some(message)
     }
 
@@ -296,6 +308,8 @@ impl RaftPeerMessage {
             let end = entry.phy_offset.checked_add(u64::from(entry.frame_len))?;
             total_bytes += u64::from(entry.frame_len);
 
+            // Terms never decrease and never exceed the sender's term. Frames are not empty and do
+            // not overlap.
             let has_valid_term = (previous_term..=self.term).contains(&entry.term);
             let has_valid_frame = entry.frame_len > 0 && entry.phy_offset >= previous_end;
             if !has_valid_term || !has_valid_frame || total_bytes > MAX_FRAMES {

@@ -13,20 +13,21 @@ use super::entry::{HardState, Membership, RaftEntryDescriptor, RaftEntryKind, Ra
 use super::message::{APPEND_BYTES, MAX_ENTRIES};
 
 /// One byte of an entry's data stands for this many bytes of its frame.
-const WEIGHT: u32 = 64;
+const FRAME_BYTES_PER_WEIGHT: u32 = 64;
 /// The placeholder data of all entries. It is never read; only its length counts toward the
 /// library's limits.
 static WEIGHTS: [u8; 64 * 1024] = [0; 64 * 1024];
 
-/// The length of the data that an entry gets. The library limits entries by the length of their
-/// data, and the bytes of a frame are not part of that data.
+/// Returns the length of the placeholder data that an entry gets. The library limits entries by the
+/// length of their data and never sees their frames, so this length stands in for the frame's size.
 fn weight(descriptor: &RaftEntryDescriptor) -> usize {
     match descriptor.kind {
-        // The library made these entries and counted them as uncommitted before they had a frame.
-        // At their commit it must not subtract more than it has added.
+        // The library created these entries and added their size to its uncommitted total before
+        // they had a frame. It subtracts their weight at the commit, which must not be more than it
+        // added.
         RaftEntryKind::Empty | RaftEntryKind::Change => 0,
         RaftEntryKind::Records | RaftEntryKind::Tables => {
-            ((descriptor.frame_len / WEIGHT) as usize + 1).min(WEIGHTS.len())
+            ((descriptor.frame_len / FRAME_BYTES_PER_WEIGHT) as usize + 1).min(WEIGHTS.len())
         }
     }
 }
@@ -135,8 +136,11 @@ impl<L: RaftEntryLog> raft::Storage for RaftStorage<L> {
         Ok(state)
     }
 
-    /// For sending, returns at least one entry and about [`APPEND_BYTES`] of frames, because the
-    /// library puts all returned entries into one message.
+    /// Returns the entries in `low..high`.
+    ///
+    /// If the library wants them for sending (`context.can_async()`), it puts all of them into one
+    /// message. The result is then cut off at about [`APPEND_BYTES`] of frames, but has at least
+    /// one entry. For any other purpose, the whole range is returned.
     fn entries(
         &self,
         low: u64,
@@ -160,7 +164,7 @@ impl<L: RaftEntryLog> raft::Storage for RaftStorage<L> {
         let mut entries = Vec::with_capacity((high - low).min(1024) as usize);
         let mut bytes = 0;
         for index in low..high {
-            // If the descriptor cannot be read, sending can wait.
+            // If the descriptor cannot be read, the library skips this send and tries again later.
             let Some(entry) = self.log.entry(index) else {
                 return Err(unavailable);
             };
@@ -178,7 +182,8 @@ impl<L: RaftEntryLog> raft::Storage for RaftStorage<L> {
             return Err(Error::Store(StorageError::Compacted));
         }
         let term = self.log.term(index);
-        // Retention may have just deleted the entry.
+        // A missing term is a read error only if the entry is still in the log. Read the base
+        // again, because retention may have just deleted the entry.
         if term.is_none() && (self.log.base().index..=self.log.last_index()).contains(&index) {
             self.unreadable_term_index.set(Some(index));
         }
@@ -226,7 +231,7 @@ mod tests {
                 index: 1,
                 term: 1,
                 phy_offset: 0,
-                frame_len: 10 * WEIGHT,
+                frame_len: 10 * FRAME_BYTES_PER_WEIGHT,
                 kind,
             };
             assert_eq!(to_entry(&descriptor).data.len(), expected);

@@ -232,9 +232,11 @@ impl RemotingClient {
     }
 
     /// Like [`Self::invoke`], but a timeout closes the connection, as with upstream's
-    /// `clientCloseSocketIfTimeout`. It is for callers that cannot wait for
-    /// [`ClientConfig::dead_peer_timeout`]. Other requests on the connection fail, and later ones
-    /// may overtake this one.
+    /// `clientCloseSocketIfTimeout`. This is for callers that cannot wait for
+    /// [`ClientConfig::dead_peer_timeout`] to detect a dead connection.
+    ///
+    /// Closing fails the other requests on the connection. Later requests use a new connection, so
+    /// the server may process them before the request that timed out.
     ///
     /// # Errors
     ///
@@ -304,6 +306,8 @@ impl RemotingClient {
         Ok(new_connection)
     }
 
+    /// Connects to the first IP address of `address` that accepts, and performs the TLS handshake
+    /// if TLS is configured. All of this must finish within the connect timeout.
     async fn connect(&self, address: &str) -> io::Result<MaybeTlsStream> {
         if self.inner.in_process_transport.is_some() {
             return Err(io::ErrorKind::Unsupported.into());

@@ -55,8 +55,8 @@ const MAX_RETAINED_BUFFER: usize = 1024 * 1024;
 /// progress.
 const MEMORY_REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Longest plausible frame. If another protocol's text is read as a length, the value is usually
-/// higher.
+/// The longest frame length that a real peer may have meant. Text of another protocol, read as a
+/// length field, usually gives a higher value.
 const MAX_PLAUSIBLE_FRAME: usize = 1 << 30;
 
 /// The value of `Connection::request_deferral_us` while the service handles a request that it had
@@ -113,8 +113,9 @@ impl ConnectionOutbox {
         }
     }
 
-    /// Writes as much as the socket accepts at once, and returns the number of bytes. This is
-    /// allowed only while the task sleeps and has no unsent output, so that frames are never mixed.
+    /// Writes as much of `frames` as the socket accepts at once, and returns the number of bytes
+    /// written. Writes nothing unless the task sleeps and no earlier output is unsent, so that
+    /// frames are never interleaved.
     fn send_now(&mut self, frames: &[u8]) -> usize {
         if self.waker.is_none() || self.write_queue_unsent_bytes > 0 || !self.frames.is_empty() {
             return 0;
@@ -300,7 +301,8 @@ impl Connection {
         NEXT_ID.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Closes the connection unless `filter` accepts the code of its first request.
+    /// Makes the connection close at its first request, unless `filter` accepts that request's
+    /// code.
     pub(crate) fn restrict_first_request(&self, filter: fn(i32) -> bool) {
         self.first_request_filter.get_or_init(|| filter);
     }
@@ -373,8 +375,8 @@ impl Connection {
         self.open.load(Ordering::Acquire)
     }
 
-    /// Bytes of this connection's requests whose responses are still waiting, as counted by the
-    /// service.
+    /// The total size of this connection's requests that are still waiting for their responses, as
+    /// reported through [`Connection::begin_waiting`].
     pub fn in_flight(&self) -> usize {
         self.in_flight_request_bytes.load(Ordering::Relaxed)
     }
@@ -425,13 +427,13 @@ impl Connection {
         None
     }
 
-    /// Adds a request whose response has to wait to [`Connection::in_flight`].
+    /// Adds `bytes` to [`Connection::in_flight`], for a request whose response has to wait.
     pub fn begin_waiting(&self, bytes: usize) {
         self.in_flight_request_bytes
             .fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Removes a request that [`Connection::begin_waiting`] has added from
+    /// Subtracts the `bytes` that [`Connection::begin_waiting`] has added from
     /// [`Connection::in_flight`].
     pub fn end_waiting(&self, bytes: usize) {
         self.in_flight_request_bytes
@@ -496,7 +498,7 @@ impl Connection {
             return true;
         }
         outbox.frames.tail.extend_from_slice(rest);
-        outbox.frames.count();
+        outbox.frames.update_charge();
         self.wake_task(outbox)
     }
 
@@ -534,7 +536,8 @@ impl Connection {
         let waker = outbox.waker.take();
         let is_overfull =
             outbox.frames.len() + outbox.write_queue_unsent_bytes > self.outbox_hard_limit_bytes;
-        // The task of a closed connection may have emptied the outbox for the last time.
+        // On a closed connection, the task may already have emptied the outbox for the last time.
+        // Drop the frames here, or they would keep their memory.
         if is_overfull || !self.is_open() {
             outbox.frames.clear();
         }
@@ -575,9 +578,11 @@ impl Connection {
         pending_response.response(timeout).await
     }
 
-    /// Prepares a request and registers it as waiting for a response. The caller must then send it,
-    /// and must give up if the connection is closed: an entry that is added just after the close
-    /// would never be failed.
+    /// Prepares a request and registers it as waiting for a response.
+    ///
+    /// The caller must then send the request, and must not wait for the response if the connection
+    /// is closed. Closing fails only the requests that are registered at that moment, so one that
+    /// is registered just afterwards would wait until its timeout.
     fn register_pending(
         &self,
         command: &mut RemotingCommand,
@@ -766,8 +771,10 @@ pub(crate) async fn run_over<S: RemotingService>(
 }
 
 /// Runs a connection until it ends. The peer, the service, an error, the idle timeout or
-/// [`SharedConnectionState::stop`] can end it. After a stop, queued output is still written for
-/// at most [`ServerConfig::shutdown_linger`].
+/// [`SharedConnectionState::stop`] can end it. After a stop, queued output is still written for at
+/// most [`ServerConfig::shutdown_linger`].
+///
+/// If the service still has a timer set at the end, this returns only after the timers have run.
 pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
     connection: &Arc<Connection>,
     io: IO,
@@ -793,7 +800,7 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
         next_memory_check_at: None,
         last_active_at: Instant::now(),
         partial_frame_since: None,
-        is_start_checked: false,
+        are_first_bytes_checked: false,
         has_undispatched_frames: false,
         request_deferred_until: None,
         service_timer: None,
@@ -802,6 +809,9 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
     };
 
     let close_reason = task.run(&mut close_guard.state).await;
+
+    // An oversized frame deserves a warning, unless its length is so large that the peer probably
+    // speaks another protocol.
     if let ConnectionCloseReason::Decode(DecodeError::TooLong(length)) = close_reason
         && length < MAX_PLAUSIBLE_FRAME
     {
@@ -816,8 +826,8 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
     }
     tracing::debug!(peer = %connection.peer, reason = %close_reason, "connection ended");
 
-    // The service still has requests set aside. Close the connection first, then let their timers
-    // run.
+    // A timer that is still set means that the service has set requests aside. Close the socket and
+    // notify the service first, but keep the service's state, so that it can finish those requests.
     if task.service_timer.is_some() {
         drop(task);
         let state = std::mem::take(&mut close_guard.state);
@@ -909,7 +919,8 @@ struct ConnectionTask<'c, S: RemotingService, IO> {
     last_active_at: Instant,
     /// When the first bytes of the incomplete frame in the buffer arrived.
     partial_frame_since: Option<Instant>,
-    is_start_checked: bool,
+    /// Whether the first bytes of the connection have passed [`ConnectionTask::check_first_bytes`].
+    are_first_bytes_checked: bool,
     /// Complete frames are waiting in the buffer, because there is too much unsent output or the
     /// first one is deferred.
     has_undispatched_frames: bool,
@@ -925,12 +936,19 @@ struct ConnectionTask<'c, S: RemotingService, IO> {
 }
 
 impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'c, S, IO> {
+    /// Handles events until the connection ends, and returns the reason. `local` is the service's
+    /// state for this connection.
+    ///
+    /// A single timer covers all deadlines. It is not reset after each read or write, so it may
+    /// fire early, in which case [`Self::on_deadline`] finds nothing due.
     async fn run(&mut self, local: &mut S::ConnectionState) -> ConnectionCloseReason {
         let shared = Arc::clone(&self.connection.shared);
         let mut timer = pin!(sleep_until(self.deadline()));
         let mut cancelled = pin!(shared.stop.cancelled());
 
         loop {
+            // Pick up the output of other threads. While any buffer is charged to the memory
+            // budget, a memory review must be scheduled.
             let holds_memory = self.collect_outbox() || self.input.holds_memory();
             if holds_memory && self.next_memory_check_at.is_none() {
                 self.next_memory_check_at = Some(Instant::now() + MEMORY_REVIEW_INTERVAL);
@@ -965,6 +983,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
                         return reason;
                     }
                 }
+                // The next iteration collects the outbox, or reads into the grown buffer.
                 WakeEvent::Outbox | WakeEvent::Grown => {}
                 WakeEvent::Timer => {
                     if let Err(reason) = self.on_deadline(local) {
@@ -973,9 +992,12 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
                     self.reset_timer(timer.as_mut());
                 }
                 WakeEvent::Shutdown => {
+                    // Stop reading, and keep writing until the output is empty or the deadline
+                    // passes.
                     let drain_deadline = Instant::now() + self.config.shutdown_linger;
                     self.drain_deadline = Some(drain_deadline);
                     timer.as_mut().reset(drain_deadline);
+                    // Make `poll_event` poll the timer again.
                     self.registered_waker = None;
                 }
                 WakeEvent::EndOfStream => return ConnectionCloseReason::Peer,
@@ -984,8 +1006,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         }
     }
 
-    /// Removes `count` written bytes from the output, and dispatches the frames that backpressure has
-    /// held back once the output is down to half of its limit.
+    /// Removes `count` written bytes from the output, and dispatches the frames that backpressure
+    /// has held back once the output is down to half of its limit.
     #[inline]
     fn on_sent(
         &mut self,
@@ -1014,11 +1036,12 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
     ) -> Result<(), ConnectionCloseReason> {
         self.last_active_at = Instant::now();
         self.stall_detector.transferred(count);
-        // The timer is not polled while there is always something to read.
+        // Check the service's timer here too, because the task's timer is not polled as long as
+        // there is something to read.
         self.run_service_timer(self.last_active_at, local);
 
-        if !self.is_start_checked {
-            self.is_start_checked = self.check_start()?;
+        if !self.are_first_bytes_checked {
+            self.are_first_bytes_checked = self.check_first_bytes()?;
         }
         self.dispatch_frames(local)
     }
@@ -1038,6 +1061,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             self.resume(now, local)?;
         }
 
+        // While frames wait to be dispatched, this side has stopped reading, so an incomplete frame
+        // is not the peer's fault.
         let idle_timeout = self.config.idle_timeout;
         let is_frame_overdue = !self.has_undispatched_frames
             && self
@@ -1092,8 +1117,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         self.service_timer = self.service.timer(local);
     }
 
-    /// Passes the deferred request to the service again if it is due. The time for which it was
-    /// deferred is not idle time.
+    /// Passes the deferred request to the service again if it is due. Either way, restarts the idle
+    /// timeout and the frame timeout, because the peer is not to blame for the wait.
     fn resume(
         &mut self,
         now: Instant,
@@ -1115,7 +1140,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         self.dispatch_frames(local)
     }
 
-    /// Frees empty buffers, and gives up on a peer that keeps others waiting for memory.
+    /// If a memory review is due, frees empty buffers and checks the peer's progress. Fails if the
+    /// peer has stalled while it holds memory of a pool that is exhausted.
     fn review_memory(&mut self, now: Instant) -> Result<(), ConnectionCloseReason> {
         if self
             .next_memory_check_at
@@ -1129,18 +1155,19 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         self.output.release_spare();
         self.connection.outbox.lock().frames.release_spare();
 
+        // Find the pools whose memory this connection holds until the peer sends or reads more.
         let responses = &self.connection.response_memory;
         let pools = [
-            // The input also holds its pool's memory while a request is deferred for a long time.
+            // This includes input that is held up by a deferred request.
             self.input.blocked_pool(),
             self.output.holds_memory().then_some(responses),
         ];
         let mut held_pools = pools.into_iter().flatten().peekable();
-        if self
+
+        let is_stalled = self
             .stall_detector
-            .is_stalled(held_pools.peek().is_some(), now)
-            && let Some(pool) = held_pools.find(|pool| pool.is_exhausted())
-        {
+            .is_stalled(held_pools.peek().is_some(), now);
+        if is_stalled && let Some(pool) = held_pools.find(|pool| pool.is_exhausted()) {
             pool.count_eviction();
             return Err(ConnectionCloseReason::Stalled);
         }
@@ -1150,12 +1177,15 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
     /// Moves the output that other threads have queued into the task's write queue. Returns whether
     /// the output buffers hold budgeted memory.
     fn collect_outbox(&mut self) -> bool {
-        self.output.count();
+        self.output.update_charge();
         let mut outbox = self.connection.outbox.lock();
+        // The task is awake, so other threads must not write to the socket themselves.
         outbox.waker = None;
 
         if !outbox.frames.is_empty() {
-            // The rest of a partly sent frame must go first, so put the task's own output after it.
+            // Normally the outbox goes after the task's own output. But the rest of a partly sent
+            // frame must go first, so in that case move the task's output to the end of the outbox
+            // beforehand.
             if std::mem::take(&mut outbox.is_first_frame_partly_sent) {
                 outbox.frames.append(&mut self.output);
             }
@@ -1175,7 +1205,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         self.output.holds_memory() || outbox.frames.holds_memory()
     }
 
-    /// Polls for the next event. Writing has priority over reading, then come the timer, the stop
+    /// Polls for the next event, in this order of priority: writing, reading, the timer, the stop
     /// signal and the outbox.
     fn poll_event(
         &mut self,
@@ -1194,12 +1224,13 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             }
         }
 
-        // If the peer does not read its responses, the task stops reading from it. Further requests
-        // then wait in the peer's own socket.
-        if self.has_undispatched_frames
+        // Stop reading while frames wait to be dispatched, during a shutdown, and while the peer
+        // does not read its responses. Further requests then wait in the socket. Otherwise read,
+        // but grow the buffer first if it is full.
+        let is_reading_paused = self.has_undispatched_frames
             || self.drain_deadline.is_some()
-            || self.connection.needs_backpressure(self.output.len())
-        {
+            || self.connection.needs_backpressure(self.output.len());
+        if is_reading_paused {
             self.input.stop_waiting();
         } else if self.input.is_full() {
             let pool = self.request_pool();
@@ -1219,8 +1250,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             }
         }
 
-        // To save work, the timer and the stop signal are polled only if they have fired or lack
-        // the current waker.
+        // To save work, the timer and the stop signal are polled only if they have fired, or if the
+        // current waker is not registered with them yet.
         let is_waker_registered = self
             .registered_waker
             .as_ref()
@@ -1228,6 +1259,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         if (!is_waker_registered || timer.is_elapsed()) && timer.poll(cx).is_ready() {
             return Poll::Ready(WakeEvent::Timer);
         }
+
         let is_stopping = self.connection.shared.stopping.load(Ordering::Acquire);
         if self.drain_deadline.is_none()
             && (!is_waker_registered || is_stopping)
@@ -1235,13 +1267,15 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         {
             return Poll::Ready(WakeEvent::Shutdown);
         }
-        // If tokio's cooperative budget is exhausted, the timer has not stored the waker. Tokio
-        // polls this task again in that case.
+        // Both have now stored the waker, unless tokio's cooperative budget is exhausted. In that
+        // case leave the waker unregistered: tokio polls this task again, which repeats the
+        // registration.
         if !is_waker_registered && tokio::task::coop::has_budget_remaining() {
             self.registered_waker = Some(cx.waker().clone());
         }
 
-        // This comes last, so that the task asks to be woken only if there is nothing left to do.
+        // Check the outbox last. Storing the waker there tells other threads that the task sleeps,
+        // which must be true only when it has nothing left to do.
         let mut outbox = self.connection.outbox.lock();
         if !outbox.frames.is_empty() || !self.connection.is_open() {
             return Poll::Ready(WakeEvent::Outbox);
@@ -1261,9 +1295,13 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         }
     }
 
-    /// Checks the first bytes of the connection. Returns false if it needs more of them.
+    /// Checks the first bytes of the connection. Returns `true` once they have passed, and `false`
+    /// if more bytes are needed to decide.
+    ///
+    /// Fails if they begin a TLS handshake, or if the connection has a
+    /// [filter](Connection::restrict_first_request) that rejects its first request.
     #[cold]
-    fn check_start(&self) -> Result<bool, ConnectionCloseReason> {
+    fn check_first_bytes(&self) -> Result<bool, ConnectionCloseReason> {
         if self.input.bytes.first() == Some(&tls::HANDSHAKE) {
             return Err(ConnectionCloseReason::Tls);
         }
@@ -1271,6 +1309,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             return Ok(true);
         };
 
+        // The filter needs the request code, so wait for the whole first frame.
         let Some((length, rest)) = self.input.bytes.split_first_chunk() else {
             return Ok(false);
         };
@@ -1284,13 +1323,16 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             return Ok(true);
         }
 
+        // Only connections beyond the clients' share of file descriptors have a filter, so that
+        // limit is the reason for the refusal.
         let shared = &self.connection.shared;
         shared.log_refusal(self.connection.peer, ConnectionLimit::OpenFiles);
         Err(ConnectionCloseReason::Closed)
     }
 
-    /// Handles the complete frames in the buffer, and then the end of the batch. If there is too
-    /// much unsent output, the other frames wait until it is written.
+    /// Handles the complete frames in the read buffer, and then ends the service's batch. If there
+    /// is too much unsent output or a request is deferred, the remaining frames stay in the buffer,
+    /// and `has_undispatched_frames` is set.
     fn dispatch_frames(
         &mut self,
         local: &mut S::ConnectionState,
@@ -1304,6 +1346,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
                 break Ok(());
             }
             match self.dispatch_frame(consumed_bytes, local) {
+                // No further frame can be handled now.
                 Ok(0) => break Ok(()),
                 Ok(length) => consumed_bytes += length,
                 Err(error) => break Err(ConnectionCloseReason::Decode(error)),
@@ -1312,13 +1355,15 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
 
         if consumed_bytes > 0 {
             self.end_batch(local);
+            // Without authentication, any complete frame identifies the peer.
             if !self.config.requires_authentication {
                 self.connection.set_identified();
             }
             self.input.consume(consumed_bytes, self.request_pool());
         }
 
-        // Track since when the first frame in the buffer has been incomplete.
+        // Track since when the first frame in the buffer has been incomplete. If frames were
+        // consumed, the remaining bytes belong to a new frame, whose time starts now.
         if self.input.bytes.is_empty() {
             self.partial_frame_since = None;
         } else if consumed_bytes > 0 || self.partial_frame_since.is_none() {
@@ -1335,6 +1380,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         offset: usize,
         local: &mut S::ConnectionState,
     ) -> Result<usize, DecodeError> {
+        // A frame is a four-byte length, followed by that many bytes of header and body.
         let Some((length, rest)) = self.input.bytes[offset..].split_first_chunk() else {
             return Ok(0);
         };
@@ -1356,6 +1402,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         if header.is_response() {
             let mut response = RemotingCommand::from_view(&header, serialize_type, Bytes::new());
             if self.input.is_relayed() {
+                // The buffer holds only this frame, which will be forwarded. Hand over the buffer
+                // instead of copying the body, which leaves nothing to consume.
                 let body_start = 4 + length - body.len();
                 response.body = self.input.take().slice(body_start..);
                 self.connection.complete(response);
@@ -1382,6 +1430,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             self.output.tail.truncate(response_start);
         }
 
+        // A deferred request stays in the buffer, so that the service gets it again after the
+        // delay.
         if let Some(delay) = self.connection.take_deferral() {
             self.request_deferred_until = Some(Instant::now() + delay);
             self.has_undispatched_frames = true;

@@ -40,7 +40,7 @@ pub fn header_cache(bytes: &[u8]) {
         |view: RemotingHeaderView<'_>| RemotingCommand::from_view(&view, kind, Bytes::new());
     for header in bytes.split(|byte| *byte == b'\n') {
         let expected = RemotingHeaderView::parse_dialect(kind, header, &mut Vec::new()).map(owned);
-        // The cache keeps a header that it has missed twice.
+        // The cache stores a header after its second miss, so the third round tests a hit.
         for _ in 0..3 {
             let cached = cache.parse(kind, header, &mut Vec::new()).map(owned);
             assert_eq!(cached.as_ref().ok(), expected.as_ref().ok());

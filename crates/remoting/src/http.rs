@@ -158,7 +158,8 @@ impl Drop for HealthServer {
     fn drop(&mut self) {
         self.shutdown.cancel();
         if let Some(thread) = self.thread.take() {
-            // The thread ends at its next await. The panic hook has already reported a panic.
+            // The join is short, because the thread ends at its next await. Its error can be
+            // ignored: it means a panic, which the panic hook has already reported.
             let _ = thread.join();
         }
     }
@@ -238,7 +239,10 @@ impl PortRelease {
     }
 }
 
-/// Serves connections until `shutdown`, or until the port is released through `port_release`.
+/// Serves connections until `shutdown`, or until the port is released.
+///
+/// `port_release` is set for a default port. Another server on this machine can then claim the port
+/// by sending a request with the method [`listen::RELEASE`].
 async fn accept_loop(
     listener: runtime::net::UnregisteredTcpListener,
     health: Arc<dyn HealthCheck>,
@@ -249,7 +253,9 @@ async fn accept_loop(
     let port = listener.local_addr()?.port();
     let max_connections = runtime::descriptors::reserved_connections(MAX_CONNECTIONS);
     let mut connections = HttpConnectionSet::new(max_connections);
-    let collector = Arc::new(Semaphore::new(1));
+    let metrics_semaphore = Arc::new(Semaphore::new(1));
+
+    // Without `port_release`, this is a new token that is never cancelled.
     let release_requested = port_release
         .as_ref()
         .map(|release| release.release_requested.clone())
@@ -263,14 +269,14 @@ async fn accept_loop(
             accepted = connections.accept(&listener) => accepted,
         };
 
-        // Only programs on this machine can need the port.
+        // Only a program on this machine can need the port, so remote peers may not release it.
         let is_local = stream
             .local_addr()
             .is_ok_and(|local| local.ip() == peer.ip());
         let permitted_release = if is_local { port_release.clone() } else { None };
 
         let health = Arc::clone(&health);
-        let collector = Arc::clone(&collector);
+        let metrics_semaphore = Arc::clone(&metrics_semaphore);
         connections.spawn(stream, peer, move |request| {
             let is_release = request.method().as_str() == listen::RELEASE;
             let release = if is_release {
@@ -279,11 +285,11 @@ async fn accept_loop(
                 None
             };
             let health = Arc::clone(&health);
-            let collector = Arc::clone(&collector);
+            let metrics_semaphore = Arc::clone(&metrics_semaphore);
             async move {
                 Ok(match release {
                     Some(release) => release.release().await,
-                    None => handle_request(&request, health, collector).await,
+                    None => handle_request(&request, health, metrics_semaphore).await,
                 })
             }
         });
@@ -402,10 +408,14 @@ impl HttpConnectionSet {
     }
 }
 
-/// Collects the metrics on a blocking thread, one collection at a time. If the client disconnects,
-/// the permit is held until the thread finishes.
-async fn metrics(health: Arc<dyn HealthCheck>, collector: Arc<Semaphore>) -> Option<String> {
-    let permit = collector.acquire_owned().await.ok()?;
+/// Collects the metrics on a blocking thread, one collection at a time. The thread owns the permit,
+/// so collections do not overlap even if the client disconnects. Returns `None` if the collection
+/// panics.
+async fn metrics(
+    health: Arc<dyn HealthCheck>,
+    metrics_semaphore: Arc<Semaphore>,
+) -> Option<String> {
+    let permit = metrics_semaphore.acquire_owned().await.ok()?;
     let collect = move || {
         let _permit = permit;
         health.metrics()
@@ -416,7 +426,7 @@ async fn metrics(health: Arc<dyn HealthCheck>, collector: Arc<Semaphore>) -> Opt
 async fn handle_request(
     request: &Request<Incoming>,
     health: Arc<dyn HealthCheck>,
-    collector: Arc<Semaphore>,
+    metrics_semaphore: Arc<Semaphore>,
 ) -> Response<Full<Bytes>> {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return text(StatusCode::METHOD_NOT_ALLOWED, String::new(), PLAIN);
@@ -427,7 +437,7 @@ async fn handle_request(
         "/readyz" => health.ready(),
         "/startupz" => health.started(),
         "/metrics" => {
-            return match metrics(health, collector).await {
+            return match metrics(health, metrics_semaphore).await {
                 Some(metrics) => text(StatusCode::OK, metrics, OPENMETRICS),
                 None => text(StatusCode::INTERNAL_SERVER_ERROR, String::new(), PLAIN),
             };

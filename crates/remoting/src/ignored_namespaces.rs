@@ -16,8 +16,11 @@ pub struct IgnoredNamespaceLog {
 }
 
 impl IgnoredNamespaceLog {
-    /// Logs a warning if `client` is the first to use `namespace`. Returns whether it was logged.
+    /// Logs a warning if `client` is the first to use `namespace`, unless [`MAX_NAMESPACES`] have
+    /// been logged already. Returns whether it was logged.
     pub fn record(&self, namespace: &str, client: SocketAddr) -> bool {
+        // The client chooses the name, so truncate it to bound the size of the set and of the log
+        // line.
         let first_excess_char = namespace.char_indices().nth(MAX_NAMESPACE_BYTES);
         let namespace = first_excess_char.map_or(namespace, |(index, _)| &namespace[..index]);
 

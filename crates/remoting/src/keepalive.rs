@@ -1,7 +1,8 @@
 //! Detection of dead peers by the kernel.
 //!
-//! A machine that is lost does not close its connections. By default Linux retransmits to it for
-//! about 15 minutes, although its name or Service may lead to a new pod by then.
+//! A machine that is lost does not close its connections. By default, Linux keeps retransmitting to
+//! it for about 15 minutes. The connection hangs that long, although a new connection to the same
+//! name or Service might already reach a new pod.
 
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ pub fn set_dead_peer_timeout(stream: &TcpStream, timeout: Duration) {
         return;
     };
 
+    // Stay idle for the first half of the timeout, and send probes during the second half.
     let idle = Duration::from_secs(timeout.as_secs() / 2);
     let probes = (timeout - idle).div_duration_f32(PROBE_INTERVAL) as u32;
     let keepalive = TcpKeepalive::new()

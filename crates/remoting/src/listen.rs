@@ -1,9 +1,11 @@
 //! Opens listening sockets for IPv4 and IPv6, and lets servers on one machine release default ports
 //! to each other.
 //!
-//! `0.0.0.0` means every address of the machine, including IPv6, as for a Java server. If one of
-//! our servers holds a port only because it is its default, it releases the port to a server that
-//! is configured to use it. See [`crate::http::serve_on_default_port`].
+//! `0.0.0.0` means every address of the machine, including IPv6, as for a Java server.
+//!
+//! A server may occupy a port only because that port is its default. When another of our servers is
+//! explicitly configured to use the same port, the first server releases it on request. See
+//! [`crate::http::serve_on_default_port`].
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
@@ -17,10 +19,15 @@ const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between attempts to bind a port that was released.
 const REBIND_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The HTTP method of the request to release a port. No web page can make a browser send it.
+/// The HTTP method of the request to release a port. It is non-standard, so that no web page can
+/// make a browser send the request.
 pub(crate) const RELEASE: &str = "RELEASE";
 
-/// Opens a non-blocking socket. Returns its address with the real port if port 0 was requested.
+/// Opens a non-blocking listening socket. Returns it with its address, which has the real port if
+/// port 0 was requested.
+///
+/// If another of our servers occupies the port only as its default, that server is asked to release
+/// it.
 ///
 /// # Errors
 ///
@@ -28,8 +35,8 @@ pub(crate) const RELEASE: &str = "RELEASE";
 pub fn bind(address: SocketAddr) -> io::Result<(UnregisteredTcpListener, SocketAddr)> {
     match bind_if_free(address) {
         Err(error) if error.kind() == ErrorKind::AddrInUse && request_release(address) => {
-            // Retry, because a child process that the other server is just spawning may still hold
-            // a copy of the socket.
+            // The other server has closed its socket. But a child process that it is just spawning
+            // may briefly hold a copy of the socket, so retry for a while.
             let deadline = runtime::time::now() + PORT_RELEASE_TIMEOUT;
             loop {
                 match bind_if_free(address) {
@@ -49,9 +56,11 @@ pub(crate) fn bind_if_free(
     address: SocketAddr,
 ) -> io::Result<(UnregisteredTcpListener, SocketAddr)> {
     let port = address.port();
+
+    // For a wildcard address, prefer a dual-stack socket, and fall back to IPv4.
     let listener = if address.ip().is_unspecified() {
         match UnregisteredTcpListener::bind((Ipv6Addr::UNSPECIFIED, port).into()) {
-            Err(error) if !is_refused(&error) => {
+            Err(error) if !is_port_unavailable(&error) => {
                 tracing::debug!(%error, "no IPv6 on this machine");
                 UnregisteredTcpListener::bind((Ipv4Addr::UNSPECIFIED, port).into())
             }
@@ -65,8 +74,8 @@ pub(crate) fn bind_if_free(
     Ok((listener, SocketAddr::new(address.ip(), port)))
 }
 
-/// Whether binding would fail in the same way on an IPv4-only socket.
-fn is_refused(error: &io::Error) -> bool {
+/// Whether the error concerns the port and not IPv6, so that falling back to IPv4 would not help.
+fn is_port_unavailable(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::AddrInUse | ErrorKind::PermissionDenied

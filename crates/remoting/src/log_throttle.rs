@@ -9,17 +9,18 @@ use tokio::time::Instant;
 /// The same reason is logged again after this time.
 pub const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The minimum time between two log lines when the reason has changed. It is not zero, because two
-/// reasons may alternate.
+/// The minimum time between two log lines when the reason has changed. Without it, two alternating
+/// reasons would be logged at every attempt.
 pub const MIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Servers start one after the other, so a peer's absence is not logged for this long.
+/// For this long after the start, failures to reach a peer are not logged, because the peer may
+/// still be starting.
 const START_GRACE: Duration = Duration::from_secs(10);
 
 /// Decides which failures of one retried operation are logged.
 #[derive(Clone, Debug, Default)]
 pub struct LogThrottle {
-    failing: Option<Outage>,
+    outage: Option<Outage>,
     quiet_until: Option<Instant>,
 }
 
@@ -36,7 +37,7 @@ impl LogThrottle {
     /// Failures are not logged during a grace period.
     pub fn for_starting_peer(now: Instant) -> Self {
         Self {
-            failing: None,
+            outage: None,
             quiet_until: Some(now + START_GRACE),
         }
     }
@@ -47,8 +48,8 @@ impl LogThrottle {
             return false;
         }
 
-        let Some(failing) = &mut self.failing else {
-            self.failing = Some(Outage {
+        let Some(outage) = &mut self.outage else {
+            self.outage = Some(Outage {
                 since: now,
                 logged_at: now,
                 reason: reason.to_owned(),
@@ -56,20 +57,20 @@ impl LogThrottle {
             return true;
         };
 
-        let since_last_log = now.saturating_duration_since(failing.logged_at);
+        let since_last_log = now.saturating_duration_since(outage.logged_at);
         let is_due = since_last_log >= REPEAT_INTERVAL
-            || (failing.reason != reason && since_last_log >= MIN_LOG_INTERVAL);
+            || (outage.reason != reason && since_last_log >= MIN_LOG_INTERVAL);
         if is_due {
-            failing.logged_at = now;
-            reason.clone_into(&mut failing.reason);
+            outage.logged_at = now;
+            reason.clone_into(&mut outage.reason);
         }
         is_due
     }
 
     /// Records a successful attempt. Returns the length of the outage if its beginning was logged.
     pub fn record_success(&mut self, now: Instant) -> Option<Duration> {
-        let failing = self.failing.take()?;
-        Some(now.saturating_duration_since(failing.since))
+        let outage = self.outage.take()?;
+        Some(now.saturating_duration_since(outage.since))
     }
 }
 

@@ -69,8 +69,8 @@ impl MetricsPage {
         self.0.register(name, help, CounterFamilySnapshot(rows));
     }
 
-    /// Adds a histogram: the upper bound of each bucket with the number of its values, and the sum
-    /// of all values.
+    /// Adds a histogram. `buckets` holds each bucket's upper bound and the number of values in that
+    /// bucket alone (not cumulative). `sum` is the sum of all values.
     pub fn histogram(&mut self, name: &str, help: &str, buckets: Vec<(f64, u64)>, sum: f64) {
         self.0
             .register(name, help, HistogramSnapshot { buckets, sum });

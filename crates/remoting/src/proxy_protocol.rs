@@ -23,8 +23,8 @@ const V2_PREFIX_BYTES: usize = 16;
 /// The longest variable part of a version 2 header. Load balancers add a few hundred bytes about
 /// TLS or their endpoint.
 const MAX_V2_REST_BYTES: usize = 4_096;
-/// The most peeks while waiting for a third byte. The first two are not enough, because a version
-/// 1 header and the HTTP/2 preface both begin with `PR`.
+/// How often to peek at a connection that has sent only `P` or `PR`. It takes a third byte to tell
+/// a version 1 header (`PROXY`) from the HTTP/2 preface (`PRI`).
 const MAX_PEEKS: usize = 100;
 /// The pause between two peeks at the first bytes of a connection.
 const PEEK_INTERVAL: Duration = Duration::from_millis(20);
@@ -63,7 +63,8 @@ impl FromStr for TrustedProxies {
 
 impl TrustedProxies {
     /// Consumes the PROXY header of a new connection from `peer`, if there is one, and returns the
-    /// client's address.
+    /// client's address. That is the address in the header if `peer` is trusted, and otherwise
+    /// `peer` itself.
     ///
     /// Returns `None` if the header is malformed or takes more than 5 s, or if the connection
     /// fails. There is no timeout for the first bytes.
@@ -85,13 +86,14 @@ impl TrustedProxies {
     }
 }
 
-/// Consumes the PROXY header, if there is one, and returns its source address. The health checks of
-/// load balancers send a header without an address.
+/// Consumes the PROXY header, if there is one, and returns its source address. Returns `None` if
+/// there is no header, or if the header has no address, as in a load balancer's health check.
 async fn read_header(stream: &mut TcpStream) -> io::Result<Option<SocketAddr>> {
     let mut start = [0; 3];
     for _ in 0..MAX_PEEKS {
         let length = stream.peek(&mut start).await?;
-        // A remoting frame that began with one of these bytes would be far too long.
+        // Version 1 begins with `PROXY`, and version 2 with a carriage return. Neither can be
+        // mistaken for remoting: a frame begins with its length, which would be far too large.
         match &start[..length] {
             b"PRO" => return timeout(HEADER_TIMEOUT, read_v1(stream)).await?,
             [b'\r', ..] => return timeout(HEADER_TIMEOUT, read_v2(stream)).await?,

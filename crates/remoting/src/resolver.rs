@@ -59,7 +59,8 @@ impl HostResolver {
         }
     }
 
-    /// All addresses for `host:port`. A name without an address is an error.
+    /// Resolves one `host:port` to all of its addresses. The hosts file takes precedence over the
+    /// system's resolver.
     ///
     /// # Errors
     ///
@@ -72,6 +73,7 @@ impl HostResolver {
             )
         };
 
+        // Normalize the address in the same way as an entry of a list.
         let entries = addresses(address);
         let [address] = entries.as_slice() else {
             return Err(invalid("not one host"));

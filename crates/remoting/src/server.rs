@@ -24,8 +24,8 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// [`ServerConfig::is_server_request`].
 const MAX_RESERVED_CONNECTIONS: usize = 64;
 
-/// Serves until `shutdown`. Then it accepts no more connections, closes the open ones and waits for
-/// their tasks.
+/// Accepts connections and serves each in its own task, until `shutdown` is cancelled. Then closes
+/// the open connections and waits for their tasks.
 ///
 /// # Errors
 ///
@@ -39,19 +39,21 @@ pub async fn serve<S: RemotingService>(
     let config = Arc::new(config);
     let shared = Arc::new(SharedConnectionState::default());
     let mut clients = ConnectionTaskSet::for_clients(config.max_connections);
-    let mut reserved = ConnectionTaskSet::for_servers(MAX_RESERVED_CONNECTIONS);
+    let mut reserved_for_servers = ConnectionTaskSet::for_servers(MAX_RESERVED_CONNECTIONS);
 
     loop {
+        // If the last connection was admitted by evicting another, let the evicted one close its
+        // socket before accepting more.
         clients.let_replaced_close().await;
-        reserved.let_replaced_close().await;
+        reserved_for_servers.let_replaced_close().await;
 
         tokio::select! {
             biased;
             () = shutdown.cancelled() => break,
             Some(ended) = clients.join_next() => log_task_exit(ended),
-            Some(ended) = reserved.join_next() => log_task_exit(ended),
+            Some(ended) = reserved_for_servers.join_next() => log_task_exit(ended),
             accepted = listener.accept() => match accepted {
-                Ok((stream, peer)) => match admit(&mut clients, &mut reserved, &config) {
+                Ok((stream, peer)) => match admit(&mut clients, &mut reserved_for_servers, &config) {
                     Ok(admission) => {
                         spawn_connection(admission, stream, peer, &config, &shared, &service);
                     }
@@ -68,9 +70,10 @@ pub async fn serve<S: RemotingService>(
         }
     }
 
+    // Stop accepting, tell the open connections to close, and wait for them.
     drop(listener);
     shared.stop();
-    for mut tasks in [clients, reserved] {
+    for mut tasks in [clients, reserved_for_servers] {
         while let Some(ended) = tasks.join_next().await {
             log_task_exit(ended);
         }
@@ -93,7 +96,9 @@ fn spawn_connection<S: RemotingService>(
         first_request_filter,
     } = admission;
 
-    // The task creates the `Connection` later and publishes it in this cell.
+    // When the task set is full, it evicts a connection whose peer has not authenticated, and asks
+    // `is_identified` to find one. The `Connection` does not exist yet, so the task publishes it in
+    // this cell later.
     let connection_cell = Arc::new(OnceLock::<Weak<Connection>>::new());
     let is_identified = {
         let connection_cell = Arc::clone(&connection_cell);
@@ -110,6 +115,7 @@ fn spawn_connection<S: RemotingService>(
         let service = Arc::clone(service);
         let shared = Arc::clone(shared);
         async move {
+            // Occupy the slot until the task ends.
             let _slot = slot;
             let Some(connection) = open(&mut stream, peer, &config, &shared).await else {
                 return;
@@ -133,8 +139,10 @@ struct Admission<'a> {
     first_request_filter: Option<fn(i32) -> bool>,
 }
 
-/// Finds a slot for a new connection. If clients have used up their file descriptors, it gets a
-/// reserved slot: the peer may be another server, which only its first request will show.
+/// Finds a slot for a new connection, or returns the limit that prevents it.
+///
+/// If clients have used up their share of file descriptors, the connection gets a slot that is
+/// reserved for other servers. Its first request must then show that the peer is a server.
 fn admit<'a>(
     clients: &'a mut ConnectionTaskSet,
     reserved: &'a mut ConnectionTaskSet,
@@ -223,7 +231,8 @@ async fn serve_tcp<S: RemotingService>(
         tracing::debug!(peer = %connection.peer(), %error, "TCP_NODELAY not set");
     }
 
-    // The first byte tells an HTTP readiness probe from a remoting client.
+    // If this port also serves readiness probes, peek at the first byte to recognize them. Give up
+    // on a peer that sends nothing within the idle timeout.
     if let Some(probe) = &config.readiness {
         let mut first_byte = [0];
         tokio::select! {
@@ -231,7 +240,8 @@ async fn serve_tcp<S: RemotingService>(
             peeked = tokio::time::timeout(config.idle_timeout, stream.peek(&mut first_byte)) => if peeked.is_err() { return },
         }
 
-        // A remoting frame that began like `GET` would be far too long.
+        // `G` begins an HTTP `GET`. A remoting frame begins with its length, which would be far too
+        // large with this first byte.
         if first_byte == *b"G" {
             let serving = http::serve_readiness(stream, connection.peer().ip(), &**probe);
             tokio::select! {
@@ -242,6 +252,8 @@ async fn serve_tcp<S: RemotingService>(
         }
     }
 
+    // Perform the TLS handshake if the client begins one. A plaintext client on a port that
+    // requires TLS stays connected, but gets only error responses that explain the problem.
     let stream = match &config.tls {
         None => MaybeTlsStream::Plain(stream),
         Some(tls) => tokio::select! {

@@ -1,7 +1,8 @@
 //! Slows down failed sign-ins by delaying their refusals.
 //!
-//! All peers share one allowance of failures, so there is no table that could grow. Only failed
-//! requests are delayed, so an attacker cannot delay or lock out a client that signs correctly.
+//! All peers share one allowance of failures, so there is no per-peer table that an attacker could
+//! fill. Only failed requests are delayed, so an attacker cannot delay or lock out a client that
+//! signs correctly.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use tokio::time::Instant;
 
 /// The number of consecutive failures that are rejected without a delay.
 pub const BURST: u32 = 20;
-/// The allowance of undelayed failures regains one failure per interval.
+/// The time that it takes to earn back one of the [`BURST`] undelayed failures.
 pub const INTERVAL: Duration = Duration::from_millis(100);
 /// The longest delay. Stock clients time out after 3 s, and should still see why they were
 /// rejected.
@@ -19,12 +20,15 @@ pub const MAX_DELAY: Duration = Duration::from_secs(1);
 /// The failed sign-ins of one server, as a leaky bucket.
 #[derive(Debug, Default)]
 pub struct SignInThrottle {
+    /// When the bucket will have drained. `None` before the first failure.
     empty_at: Mutex<Option<Instant>>,
 }
 
 impl SignInThrottle {
     /// Records a failure and returns how long to delay its rejection, at most [`MAX_DELAY`].
     pub fn record_failure(&self, now: Instant) -> Duration {
+        // The bucket's level is the time that it needs to drain, and each failure adds one
+        // interval. The delay is the part of the level that exceeds the allowance.
         let allowance = INTERVAL * BURST;
         let mut empty_at = self.empty_at.lock();
         let previous_level =

@@ -54,7 +54,7 @@ impl Credentials {
     }
 
     /// Adds the user's name and the signature. The request must not change afterwards. Requests to
-    /// the controller are signed as [`Self::for_controller`].
+    /// the controller are signed with the derived account from [`Self::for_controller`].
     pub fn sign(&self, request: &mut RemotingCommand) {
         if account::SIGNED_REQUESTS.contains(&request.code) {
             self.for_controller().add_signature(request);
@@ -94,7 +94,7 @@ impl fmt::Debug for SigningKey {
 impl SigningKey {
     /// Prepares the HMAC state for a secret of any length.
     pub fn new(text: &str) -> Self {
-        // A key of any length is valid, so this never returns the default.
+        // HMAC accepts keys of any length, so the all-zero fallback key is never used.
         Self(Hmac::new_from_slice(text.as_bytes()).unwrap_or_else(|_| Hmac::new(&[0; 64].into())))
     }
 }
@@ -108,13 +108,13 @@ impl SigningKey {
     }
 
     /// Whether `signature` is the Base64-encoded signature of `text` under this key.
-    pub fn is_signature(&self, text: &str, signature: &[u8]) -> bool {
+    pub fn verify_base64(&self, text: &str, signature: &[u8]) -> bool {
         let signature = STANDARD.decode(signature);
-        signature.is_ok_and(|signature| self.has_signed(text.as_bytes(), &signature))
+        signature.is_ok_and(|signature| self.verify_raw(text.as_bytes(), &signature))
     }
 
     /// Whether `signature` is the raw signature of `text` under this key.
-    pub fn has_signed(&self, text: &[u8], signature: &[u8]) -> bool {
+    pub fn verify_raw(&self, text: &[u8], signature: &[u8]) -> bool {
         let mut mac = self.0.clone();
         mac.update(text);
         mac.verify_slice(signature).is_ok()
@@ -124,7 +124,8 @@ impl SigningKey {
 /// The fields of a request that concern its signature.
 #[derive(Debug)]
 pub struct RequestSignatureFields<'a> {
-    /// Name and value of each field but the signature, sorted by name.
+    /// Name and value of each field except the signature. [`Self::is_signed_by`] sorts them by
+    /// name.
     fields: Vec<(EscapedHeaderText<'a>, EscapedHeaderText<'a>)>,
     access_key: Option<EscapedHeaderText<'a>>,
     signature: Option<EscapedHeaderText<'a>>,
@@ -169,7 +170,8 @@ impl<'a> RequestSignatureFields<'a> {
         Some(*value)
     }
 
-    /// Whether the owner of this secret has signed exactly this request.
+    /// Whether the request has a valid signature by `secret` over its fields and its body. A
+    /// request with ambiguous fields is never valid.
     pub fn is_signed_by(&mut self, secret: &SigningKey) -> bool {
         let Some(signature) = self.signature else {
             return false;
@@ -178,9 +180,12 @@ impl<'a> RequestSignatureFields<'a> {
             return false;
         };
 
-        // Every reader of the header must find the same fields. So the signature is invalid if a
-        // name contains escapes or has two different values.
+        // The signature covers the values in the order of their names.
         self.fields.sort_by_key(|(name, _)| name.raw());
+
+        // The code that handles the request must see the same fields that are verified here. So
+        // reject a name that has two different values, or that contains escapes and could thus be
+        // another spelling of a second name. A field that is repeated exactly is signed only once.
         let mut is_ambiguous = false;
         self.fields
             .dedup_by(|(name, value), (previous_name, previous_value)| {
@@ -197,7 +202,7 @@ impl<'a> RequestSignatureFields<'a> {
             return true;
         }
 
-        // Some clients add this field after signing.
+        // Some clients add `_UNIQUE_KEY_QUERY` after signing, so try again without that field.
         let has_unique_key_query = self
             .fields
             .iter()

@@ -29,8 +29,8 @@ use self::stream::TcpStreamUnderTls;
 pub use self::stream::{AutoFlushTlsStream, MaybeTlsStream};
 use crate::fingerprint::FileFingerprint;
 
-/// The first byte of a TLS connection. No valid remoting frame begins with it, because the frame
-/// would be 369 MB long.
+/// The first byte of a TLS connection. No valid remoting frame begins with it: a frame begins with
+/// its length, which would then be at least 369 MB.
 pub(crate) const HANDSHAKE: u8 = 0x16;
 /// A handshake that takes longer fails, as in upstream.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,8 +47,8 @@ struct LoadedTlsConfig<T> {
     config: Arc<T>,
     /// Seconds since 1970; `None` without a certificate from a file.
     certificate_expiry_unix_secs: Option<i64>,
-    /// Recognizes the certificates of other servers. Set only on a server side that verifies client
-    /// certificates.
+    /// Decides whether a connecting peer's certificate is that of another server. Set only in a
+    /// server configuration that verifies client certificates.
     peer_server_cert_verifier: Option<Arc<rustls::client::WebPkiServerVerifier>>,
 }
 
@@ -86,10 +86,10 @@ pub struct ClientTlsPemBundle {
 
 /// When the first certificate in a PEM text expires, in seconds since 1970.
 pub fn expires(certificate: &str) -> Option<i64> {
-    certificates::expires_in(certificate)
+    certificates::expiry_of_pem(certificate)
 }
 
-/// A connection that was refused.
+/// A connection that the TLS settings do not allow, or whose handshake failed.
 #[derive(Debug)]
 pub struct RejectedTlsConnection {
     reason: io::Error,
@@ -134,12 +134,13 @@ impl TlsRejectionLogThrottle {
 pub struct TlsContext {
     settings: TlsSettings,
     server: Option<RwLock<LoadedTlsConfig<rustls::ServerConfig>>>,
-    /// The server side for slaves and members of a replica group, if they must present a
-    /// certificate.
-    server_config_for_replicas: Option<RwLock<LoadedTlsConfig<rustls::ServerConfig>>>,
+    /// The server configuration for peers, that is, slaves and members of a replica group. Set only
+    /// if peers must present a certificate.
+    server_config_for_peers: Option<RwLock<LoadedTlsConfig<rustls::ServerConfig>>>,
     client: Option<RwLock<LoadedTlsConfig<rustls::ClientConfig>>>,
+    /// The fingerprints that the certificate files had when they were last read.
     loaded_files: Mutex<Vec<FileFingerprint>>,
-    failed_handshakes: AtomicU64,
+    rejected_connections: AtomicU64,
     rejection_log_throttle: Mutex<TlsRejectionLogThrottle>,
 }
 
@@ -194,10 +195,10 @@ impl TlsContext {
                 ..TlsSettings::default()
             },
             server: None,
-            server_config_for_replicas: None,
+            server_config_for_peers: None,
             client: client.map(RwLock::new),
             loaded_files: Mutex::default(),
-            failed_handshakes: AtomicU64::new(0),
+            rejected_connections: AtomicU64::new(0),
             rejection_log_throttle: Mutex::default(),
         }
     }
@@ -212,7 +213,7 @@ impl TlsContext {
         } else {
             None
         };
-        let server_config_for_replicas = if accepts_tls && settings.requires_cert_from_servers {
+        let server_config_for_peers = if accepts_tls && settings.requires_cert_from_servers {
             Some(RwLock::new(certificates::server_for_peers(&settings)?))
         } else {
             None
@@ -226,10 +227,10 @@ impl TlsContext {
         Ok(Self {
             settings,
             server,
-            server_config_for_replicas,
+            server_config_for_peers,
             client,
             loaded_files: Mutex::new(fingerprints),
-            failed_handshakes: AtomicU64::new(0),
+            rejected_connections: AtomicU64::new(0),
             rejection_log_throttle: Mutex::default(),
         })
     }
@@ -253,7 +254,7 @@ impl TlsContext {
 
     /// Whether other servers need a certificate, even if clients need none.
     pub fn checks_peers(&self) -> bool {
-        self.server_config_for_replicas.is_some()
+        self.server_config_for_peers.is_some()
     }
 
     /// Whether this server verifies other servers, on incoming and on outgoing connections.
@@ -285,10 +286,10 @@ impl TlsContext {
         server.into_iter().chain(client).min()
     }
 
-    /// Number of connections that were refused: failed handshakes, and connections without TLS if
-    /// it is required.
+    /// The number of rejected connections: failed handshakes, and connections without TLS if it is
+    /// required.
     pub fn rejected_count(&self) -> u64 {
-        self.failed_handshakes.load(Ordering::Relaxed)
+        self.rejected_connections.load(Ordering::Relaxed)
     }
 
     /// Reloads the files if they have changed, and returns whether it did. If they cannot be used,
@@ -311,7 +312,8 @@ impl TlsContext {
         if let Err(error) = &result
             && runtime::descriptors::is_shortage(error)
         {
-            // The files may be valid, so the next call must read them again.
+            // The process ran out of file descriptors, so the files themselves may be valid. Forget
+            // their fingerprints, so that the next call tries again.
             self.loaded_files.lock().clear();
         }
         result.map(|()| true)
@@ -319,11 +321,12 @@ impl TlsContext {
 
     /// Reads all files, and replaces the configurations only if all of them are usable.
     fn reload(&self) -> Result<(), TlsSetupError> {
+        // Load a new configuration for each slot that is in use. Nothing is replaced yet.
         let server = self
             .server
             .as_ref()
             .map(|slot| certificates::server(&self.settings).map(|config| (slot, config)));
-        let peers = self.server_config_for_replicas.as_ref().map(|slot| {
+        let peers = self.server_config_for_peers.as_ref().map(|slot| {
             certificates::server_for_peers(&self.settings).map(|config| (slot, config))
         });
         let client = self
@@ -335,6 +338,8 @@ impl TlsContext {
         let new_peers = peers.transpose()?;
         let new_client = client.transpose()?;
 
+        // Never replace a valid certificate with an expired one. The configuration for peers has
+        // the same certificate as the server's, so it needs no check of its own.
         if let Some((slot, config)) = &new_server {
             config.check_expiry(&slot.read(), &self.settings.server)?;
         }
@@ -342,6 +347,7 @@ impl TlsContext {
             config.check_expiry(&slot.read(), &self.settings.client)?;
         }
 
+        // Everything is usable, so install the new configurations.
         for (slot, config) in new_server.into_iter().chain(new_peers) {
             *slot.write() = config;
         }
@@ -396,7 +402,7 @@ impl TlsContext {
     }
 
     /// Waits for the first byte of a new connection, and performs the handshake if the client uses
-    /// TLS.
+    /// TLS. `server` is the configuration for the handshake, or `None` if TLS is disabled.
     async fn accept(
         &self,
         stream: TcpStream,
@@ -414,7 +420,7 @@ impl TlsContext {
             self.accept_plaintext(stream, server, requires_tls)
         };
         if accepted.is_err() {
-            self.failed_handshakes.fetch_add(1, Ordering::Relaxed);
+            self.rejected_connections.fetch_add(1, Ordering::Relaxed);
         }
         accepted
     }
@@ -426,7 +432,7 @@ impl TlsContext {
         server: Option<&RwLock<LoadedTlsConfig<rustls::ServerConfig>>>,
         requires_tls: Option<bool>,
     ) -> Result<MaybeTlsStream, RejectedTlsConnection> {
-        let setting = if server.is_some_and(|server| self.is_for_peers(server)) {
+        let required_by = if server.is_some_and(|server| self.is_for_peers(server)) {
             "tls.server.authPeers=true"
         } else if requires_tls == Some(true) {
             "its listener"
@@ -439,13 +445,14 @@ impl TlsContext {
         Err(RejectedTlsConnection {
             reason: io::Error::new(
                 io::ErrorKind::PermissionDenied,
-                format!("it does not use TLS, which {setting} requires"),
+                format!("it does not use TLS, which {required_by} requires"),
             ),
             plaintext_stream: Some(stream),
         })
     }
 
-    /// Performs the handshake, and checks that a peer server has presented a server certificate.
+    /// Performs the handshake. With the configuration for peers, it also checks that the peer's
+    /// certificate is valid for a server.
     async fn accept_encrypted(
         &self,
         stream: TcpStream,
@@ -476,14 +483,17 @@ impl TlsContext {
             )
         };
 
-        // The handshake's state is large. Box it, so that plaintext connections do not pay for it.
+        // The handshake's future is large. Box it, so that it does not enlarge the task of every
+        // plaintext connection.
         let handshake = Box::pin(TlsAcceptor::from(config).accept(TcpStreamUnderTls(stream)));
         let stream = with_handshake_timeout(handshake).await?;
 
+        // The peer is certified if it has presented a trusted certificate that is valid for a
+        // server.
         let is_certified = server_verifier
             .zip(stream.get_ref().1.peer_certificates())
             .is_some_and(|(server_verifier, chain)| {
-                certificates::is_of_server(server_verifier, chain)
+                certificates::is_server_certificate(server_verifier, chain)
             });
         let stream = AutoFlushTlsStream::new(stream.into(), is_certified);
         Ok(MaybeTlsStream::Tls(Box::new(stream)))
@@ -491,7 +501,7 @@ impl TlsContext {
 
     /// Whether `server` is the configuration for slaves and members of a replica group.
     fn is_for_peers(&self, server: &RwLock<LoadedTlsConfig<rustls::ServerConfig>>) -> bool {
-        let peers = self.server_config_for_replicas.as_ref();
+        let peers = self.server_config_for_peers.as_ref();
         peers.is_some_and(|peers| std::ptr::eq(peers, server))
     }
 
@@ -521,7 +531,7 @@ impl TlsContext {
         stream: TcpStream,
     ) -> Result<MaybeTlsStream, RejectedTlsConnection> {
         let server = self
-            .server_config_for_replicas
+            .server_config_for_peers
             .as_ref()
             .or(self.server.as_ref());
         self.accept_with_or_log(stream, server, None).await

@@ -32,15 +32,15 @@ const FALLBACK_RAISED_LIMIT: u64 = 10_240;
 const BASE_RESERVE: usize = 64;
 const MAX_RESERVE: usize = 2_048;
 const MAX_CACHED_FILES: usize = 16_384;
-/// A port may take one connection from the reserve for each this many descriptors of the limit.
+/// Each port may take one connection from the reserve per this many descriptors of the limit.
 const LIMIT_PER_RESERVED_CONNECTION: usize = 64;
 /// However low the limit is, a port may have this many connections from the reserve.
 const MIN_RESERVED_CONNECTIONS: usize = 8;
-/// [`ClientPermit::acquire_from_reserve`] may take one descriptor from the reserve for each this
-/// many of the limit, up to [`MAX_OVERDRAFT`].
+/// [`ClientPermit::acquire_from_reserve`] may take up to `limit / LIMIT_PER_OVERDRAFT` descriptors
+/// from the reserve, but never more than [`MAX_OVERDRAFT`].
 const LIMIT_PER_OVERDRAFT: usize = 16;
 const MAX_OVERDRAFT: usize = 256;
-/// Clients are guaranteed one descriptor for each this many of the limit, however many files the
+/// Clients may always use `limit / LIMIT_PER_GUARANTEED_CLIENT` descriptors, however many files the
 /// store has open.
 const LIMIT_PER_GUARANTEED_CLIENT: usize = 32;
 
@@ -59,7 +59,8 @@ struct DescriptorBudget {
 impl DescriptorBudget {
     /// Reads the limit each time, because an administrator can change it for a running process.
     fn current() -> Self {
-        // Simulated processes share a real one, and must not depend on its limit.
+        // All simulated processes run inside one real process. Ignore its limit, so that a
+        // simulation behaves the same on every machine.
         let soft_limit = if is_simulated() {
             None
         } else {
@@ -186,7 +187,8 @@ impl Drop for LongLivedFile {
 }
 
 /// Takes an exclusive lock on an open directory, which is held until the directory is closed. A
-/// simulated process takes no lock, because its files stay open when it is killed.
+/// simulated process takes no lock: its files stay open when it is killed, so the lock would
+/// prevent its restart.
 ///
 /// # Errors
 ///
@@ -216,15 +218,16 @@ pub fn is_shortage(error: &(dyn Error + 'static)) -> bool {
 pub fn retry_on_shortage<T, E: Error + 'static>(
     mut operation: impl FnMut() -> Result<T, E>,
 ) -> Result<T, E> {
-    let is_lacking = |result: &Result<T, E>| result.as_ref().is_err_and(|error| is_shortage(error));
+    let is_out_of_descriptors =
+        |result: &Result<T, E>| result.as_ref().is_err_and(|error| is_shortage(error));
 
     let mut result = operation();
-    if is_lacking(&result) {
+    if is_out_of_descriptors(&result) {
         tracing::warn!(
             "waiting for a free file descriptor; raise the limit on open files (ulimit -n)"
         );
     }
-    while is_lacking(&result) {
+    while is_out_of_descriptors(&result) {
         crate::thread::sleep(RETRY_INTERVAL);
         result = operation();
     }

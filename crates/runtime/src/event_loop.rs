@@ -19,11 +19,12 @@ use tokio::task::coop;
 
 use crate::context::IS_DRIVING;
 
-/// Another driver is woken when there are more ready tasks than this per awake driver. One send
-/// request and the pull requests that it triggers stay below this limit.
+/// Another driver is woken when there are more ready tasks than this per awake driver. The tasks of
+/// one send request and of the pull requests that it triggers stay below this limit, so they run on
+/// one thread.
 const MAX_BACKLOG_PER_DRIVER: usize = 4;
-/// The minimum number of drivers, even with one worker thread, so that the simulation has drivers
-/// that overtake each other.
+/// The minimum number of drivers, even with only one worker thread. The single-threaded simulation
+/// thus also covers the case that one driver overtakes another.
 const MIN_DRIVERS: usize = 2;
 
 /// An executor inside the tokio runtime on which its first task is spawned. Clones share the
@@ -83,8 +84,10 @@ impl EventLoop {
         }
     }
 
-    /// Wakes another driver. Call this regularly from another thread: while the only awake worker
-    /// is stuck in a system call, in any task, tokio polls neither sockets nor timers.
+    /// Wakes another driver, and with it another tokio worker.
+    ///
+    /// Call this regularly from a thread outside the runtime. If the only awake worker is stuck in
+    /// a system call, tokio polls neither sockets nor timers until another worker is woken.
     pub fn relieve(&self) {
         wake_driver(self.0.run_queue.lock());
     }
@@ -152,12 +155,15 @@ impl RunQueue {
     fn needs_driver(&self, is_woken_by_driver: bool) -> bool {
         let awake = self.notified_driver_count + self.running_driver_count;
         if is_woken_by_driver {
-            // tokio would queue a second driver in the LIFO slot of the caller's thread, where it
-            // would have to wait for the caller.
+            // The caller is a driver, and will run the task itself. A second driver would not help:
+            // tokio would queue it in the LIFO slot of the caller's thread, where it would have to
+            // wait for the caller.
             return awake == 0;
         }
 
-        // A running driver may be stuck, for example in a write to a slow disk.
+        // Do not rely on a running driver, because it may be stuck, for example in a write to a
+        // slow disk. So wake one unless one is already on its way, and wake more if there is a
+        // backlog.
         self.notified_driver_count == 0 || self.tasks.len() > MAX_BACKLOG_PER_DRIVER * awake
     }
 }
@@ -186,8 +192,9 @@ impl Driver {
                 task.run();
                 IS_DRIVING.set(false);
 
-                // All tasks share the driver's cooperative budget. Once it is used up they cannot
-                // make progress, so yield to renew it.
+                // All tasks share the driver's cooperative budget. Once the budget is used up,
+                // tokio's sockets and timers report that they are not ready, so yield to tokio to
+                // renew it.
                 coop::consume_budget().await;
                 if !coop::has_budget_remaining() {
                     tokio::task::yield_now().await;

@@ -58,7 +58,7 @@ impl UnregisteredTcpListener {
         if address.is_ipv6() {
             socket.set_only_v6(false)?;
         }
-        // After a restart, the port can be used again while old connections are in TIME_WAIT.
+        // Let a restarted server bind the port although its old connections are still in TIME_WAIT.
         socket.set_reuse_address(true)?;
         socket.bind(&address.into())?;
         socket.listen(BACKLOG)?;
@@ -282,7 +282,8 @@ impl OwnedWriteHalf {
     }
 }
 
-/// Asks the system's resolver. The simulated network has no names.
+/// Resolves `host` with the system's resolver. The simulated network has no names, so there only an
+/// IP address yields a result.
 pub async fn lookup_host(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     #[cfg(feature = "simulation")]
     if is_simulated() {

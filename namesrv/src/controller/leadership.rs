@@ -79,13 +79,17 @@ impl ControllerLeaderState {
     }
 
     /// Whether this leader holds its lease: a majority has confirmed it within the lease duration.
-    /// If another leader exists, it was elected less than a lease ago.
+    /// If a newer leader exists nevertheless, that leader was elected less than one lease duration
+    /// ago.
     pub(super) fn has_lease(&self, now: Duration) -> bool {
         self.is_confirmed_within(self.election_timeout.leader_lease(), now)
     }
 
-    /// Whether a response may extend the lease of this group's master. The next leader waits for
-    /// the group's election timeout, which may be shorter than that of the name servers.
+    /// Whether this leader may extend the lease of the master of `group`.
+    ///
+    /// This is like [`Self::has_lease`], but with the lease duration that follows from the group's
+    /// own election timeout. A new leader waits only for that timeout before it replaces the
+    /// master, and it may be shorter than the name servers' timeout.
     pub(super) fn has_lease_for(&self, group: &str, now: Duration) -> bool {
         let is_recent = |row: &BrokerGroupState| {
             self.is_confirmed_within(row.election_timeout.leader_lease(), now)
@@ -102,7 +106,8 @@ impl ControllerLeaderState {
         recent.count() >= self.followers_needed_for_quorum
     }
 
-    /// Whether the leader has no lease, and is not just waiting for its first one.
+    /// Whether the leader has lost contact with the majority: it has no lease, although it has led
+    /// long enough to obtain one.
     pub(super) fn is_cut_off(&self, now: Duration) -> bool {
         !self.has_lease(now) && now >= self.leader_since + self.election_timeout.leader_lease()
     }
@@ -114,7 +119,9 @@ impl ControllerLeaderState {
             || self.uncommitted_proposal.as_ref().is_some_and(is_proposed)
     }
 
-    /// Adds a change to the next entry. Its group must not be changing.
+    /// Stages a change for the next log entry. Fails if the change would grow the table beyond
+    /// [`MAX_TABLE_BYTES`]. The caller must have checked that [`Self::is_changing`] is false for
+    /// the group.
     pub(super) fn stage(&mut self, change: GroupStateChange) -> Result<(), TableFullError> {
         debug_assert!(!self.is_changing(&change.broker_name));
 
@@ -137,15 +144,16 @@ impl ControllerLeaderState {
     /// Applies the staged changes to a copy of the table, and returns it as the proposal for the
     /// log entry `index`.
     ///
-    /// Returns `None` while another proposal is in flight. It also does if nothing is staged,
-    /// unless `is_needed` says that an entry is needed to compact the log.
+    /// Returns `None` while another proposal is in flight, or if nothing is staged. With
+    /// `needs_compaction`, even an unchanged table is proposed, because a new entry lets the log
+    /// drop the older ones.
     pub(super) fn propose(
         &mut self,
         index: u64,
-        is_needed: bool,
+        needs_compaction: bool,
     ) -> Option<&BrokerGroupStateTable> {
-        let has_reason = is_needed || !self.staged_changes_by_broker_name.is_empty();
-        if self.uncommitted_proposal.is_some() || !has_reason {
+        let needs_entry = needs_compaction || !self.staged_changes_by_broker_name.is_empty();
+        if self.uncommitted_proposal.is_some() || !needs_entry {
             return None;
         }
 
@@ -165,8 +173,11 @@ impl ControllerLeaderState {
         Some(&self.uncommitted_proposal.insert(proposal).table)
     }
 
-    /// Records that the log is committed up to `index`. Returns the old and the new state of each
-    /// group that was created or changed.
+    /// Records that the log is committed up to `index`. If that includes the proposal, its table
+    /// becomes the committed one.
+    ///
+    /// Returns the old and the new state of each group that the proposal changed. The old state is
+    /// `None` for a new group. Removed groups are not listed.
     pub(super) fn commit(
         &mut self,
         index: u64,

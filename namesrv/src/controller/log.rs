@@ -1,8 +1,8 @@
 //! The controller's Raft log and hard state on disk.
 //!
-//! An entry holds the whole table, so the log needs nothing from before its last committed table,
-//! and a snapshot needs no content. The log is thus a few entries long, and its file is replaced as
-//! a whole.
+//! Each entry holds the whole table, or nothing. The log therefore needs no entries before its last
+//! committed table, and a snapshot needs no content. It stays a few entries long, so its file is
+//! simply replaced as a whole.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -44,6 +44,7 @@ struct RaftLogFileContents {
     /// See `ControllerSettings::identity`.
     #[serde(rename = "controller")]
     controller_identity: String,
+    /// The index of the last entry that compaction has dropped. `entries` begins after it.
     base_index: u64,
     base_term: u64,
     base_position: u64,
@@ -63,7 +64,7 @@ impl RaftLogFileContents {
         }
         let contents: Self = serde_json::from_slice(json).ok()?;
 
-        // Indices and positions must have room to grow.
+        // Reject indices and positions above `i64::MAX`, so that adding to them cannot overflow.
         let has_room = contents
             .entries
             .iter()
@@ -108,7 +109,11 @@ pub(super) struct ControllerRaftLog {
     proposed_frame: Option<String>,
 }
 
-/// Opens or creates the files of the controller `identity`.
+/// Opens or creates the files of the controller `identity` in `directory`.
+///
+/// Returns the log, the file for the hard state, and the stored hard state. That state is `None` if
+/// this name server has never taken part in a term. Fails if a file is damaged, or if the directory
+/// belongs to another controller.
 pub(super) fn open(
     directory: &Path,
     identity: String,
@@ -117,20 +122,20 @@ pub(super) fn open(
 
     let path = directory.join(LOG_FILE);
     let state_path = directory.join(HARD_STATE_FILE);
-    let state = read_if_exists(&state_path)?
+    let stored_state = read_if_exists(&state_path)?
         .map(|bytes| HardState::decode(&bytes).ok_or(Damaged(HARD_STATE_FILE)))
         .transpose()?;
     let contents = match read_if_exists(&path)? {
         Some(bytes) => RaftLogFileContents::decode(&bytes).ok_or(Damaged(LOG_FILE))?,
         // The log file is created before the hard state. If only the log is missing, acknowledged
         // entries have been lost.
-        None if state.is_some() => return Err(Damaged(LOG_FILE)),
+        None if stored_state.is_some() => return Err(Damaged(LOG_FILE)),
         None => RaftLogFileContents::default(),
     };
 
-    // A name server that has not seen a term has promised nothing, so a typo in its identity can
-    // still be corrected.
-    let is_unused = state.as_ref().is_none_or(|state| state.term == 0)
+    // The directory must belong to the configured controller. An unused directory is exempt: it
+    // holds no votes or entries, so a typo in the configuration can still be corrected.
+    let is_unused = stored_state.as_ref().is_none_or(|state| state.term == 0)
         && contents.entries.is_empty()
         && contents.base_index == 0;
     if !is_unused && contents.controller_identity != identity {
@@ -149,10 +154,11 @@ pub(super) fn open(
         persisted_index: 0,
         proposed_frame: None,
     };
-    // The previous process may have exited before its last write was synced.
+    // Rewrite the file. This creates it if it is missing, and makes it durable in case the previous
+    // process exited before its last write was synced.
     log.sync()?;
 
-    let hard_state = if is_unused { None } else { state };
+    let hard_state = if is_unused { None } else { stored_state };
     Ok((log, HardStateFile(state_path), hard_state))
 }
 
@@ -193,6 +199,9 @@ impl ControllerRaftLog {
     /// file is updated at the next sync.
     pub(super) fn compact(&mut self, applied: u64) {
         let has_table = |entry: &RaftEntryDescriptor| entry.kind == RaftEntryKind::Tables;
+
+        // Search backwards. The first entry (`base_index + 1`) is left out, because there is
+        // nothing to drop before it.
         let indices = (self.contents.base_index + 2..=applied).rev();
         let first_kept = indices.filter_map(|i| self.entry(i)).find(has_table);
         let Some(last_dropped) = first_kept.and_then(|kept| self.entry(kept.index - 1)) else {

@@ -26,11 +26,12 @@ use super::state::SharedLeadership;
 use super::transport::{self, RaftThreadEvent};
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
-/// A leader is considered lost when it has been silent for this fraction of the election timeout.
-/// That is sooner than in a dledger group, because a needless election here interrupts no client.
+/// A leader is considered lost when it has been silent for this fraction of the election timeout. A
+/// dledger group of brokers waits longer, but here a needless election interrupts no client.
 const LEADER_SILENCE: f64 = 0.4;
-/// Each election adds an empty entry. Beyond this many entries the leader writes the table again,
-/// so that the log can be compacted.
+/// When the log has more entries than this, the leader appends the table again, so that compaction
+/// can drop all earlier entries. Otherwise the log would keep growing, because each election adds
+/// an empty entry.
 const MAX_LOG_ENTRIES: usize = 32;
 /// The pause before a failed member is restarted from its files.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
@@ -60,12 +61,14 @@ pub(super) struct ControllerRaftDriver {
     /// The queue of outgoing messages for each other name server.
     outbox_by_peer_id: BTreeMap<u64, mpsc::Sender<Bytes>>,
     member: RaftMember<ControllerRaftLog, HardStateFile>,
-    proposal_sequencer: Arc<RaftProposalGate>,
+    proposal_gate: Arc<RaftProposalGate>,
     /// Ticks since the last message of the leader.
     leader_silent_ticks: u64,
 }
 
 impl ControllerRaftDriver {
+    /// Loads the log and the hard state from disk, and creates the Raft member. `outboxes` has the
+    /// queue of outgoing messages for each other name server.
     pub(super) fn open(
         settings: Arc<ControllerSettings>,
         shared: Arc<SharedLeadership>,
@@ -74,11 +77,13 @@ impl ControllerRaftDriver {
         let (log, hard_state_file, hard_state) =
             log::open(&settings.directory, settings.identity())?;
 
-        // Only one entry is in flight, so the sequencer needs no limit.
-        let proposal_sequencer = Arc::new(RaftProposalGate::new(u64::MAX));
+        // The gate needs no limit on uncommitted data, because only one entry is in flight at a
+        // time.
+        let proposal_gate = Arc::new(RaftProposalGate::new(u64::MAX));
         let raft_settings = RaftSettings {
             id: settings.raft_id,
-            // Addresses always come from the configuration.
+            // The membership holds only ids. Its addresses stay empty, because they are always
+            // taken from the configuration.
             membership: Membership::of_voters(settings.peers.keys().map(|id| (*id, String::new()))),
             preferred_leader: None,
             election_timeout: settings.election_timeout.duration(),
@@ -91,11 +96,12 @@ impl ControllerRaftDriver {
             hard_state,
             log,
             hard_state_file,
-            Arc::clone(&proposal_sequencer),
+            Arc::clone(&proposal_gate),
         )?;
 
         if settings.peers.len() == 1 {
-            // There is no other leader to wait for, so run the election timer down at once.
+            // A single name server can only elect itself. Run its election timer down now, so that
+            // it leads without a delay.
             for _ in 0..2 * LEADERLESS_ELECTION_TICKS {
                 member.tick()?;
             }
@@ -106,24 +112,25 @@ impl ControllerRaftDriver {
             shared,
             outbox_by_peer_id: outboxes,
             member,
-            proposal_sequencer,
+            proposal_gate,
             leader_silent_ticks: 0,
         })
     }
 
-    /// Runs until it is stopped. After a failure, such as a full disk, it restarts from the files,
-    /// as a new process would.
+    /// Drives the Raft member until a `Stop` event arrives. After a failure, such as a full disk,
+    /// it pauses and reopens the member from its files, as a new process would.
     pub(super) fn run(self, events: &Receiver<RaftThreadEvent>) {
         let settings = Arc::clone(&self.settings);
         let shared = Arc::clone(&self.shared);
         let outboxes = self.outbox_by_peer_id.clone();
-        let mut outage = LogThrottle::default();
+        let mut failure_log_throttle = LogThrottle::default();
 
-        let mut opened = Ok(self);
+        let mut next_driver = Ok(self);
         loop {
-            let outcome = opened.and_then(|mut driver| driver.serve(events));
+            let outcome = next_driver.and_then(|mut driver| driver.serve(events));
 
-            // Without a running member, this name server neither leads nor follows.
+            // The member has stopped or failed, so this name server neither leads nor follows.
+            // Publish that, and wake the waiting requests so that they fail.
             {
                 let mut state = shared.state.lock();
                 state.followed_leader_id = None;
@@ -132,7 +139,7 @@ impl ControllerRaftDriver {
             shared.raft_loop_iteration_ended.notify_waiters();
 
             let Err(error) = outcome else { return };
-            if outage.record_failure(Instant::now(), &error.to_string()) {
+            if failure_log_throttle.record_failure(Instant::now(), &error.to_string()) {
                 let directory = settings.directory.display();
                 tracing::error!(
                     "controller: cannot take part, and tries again: {directory}: {error}"
@@ -148,7 +155,7 @@ impl ControllerRaftDriver {
                     return;
                 }
             }
-            opened = Self::open(Arc::clone(&settings), Arc::clone(&shared), outboxes.clone());
+            next_driver = Self::open(Arc::clone(&settings), Arc::clone(&shared), outboxes.clone());
         }
     }
 
@@ -169,7 +176,8 @@ impl ControllerRaftDriver {
 
             let now = Instant::now();
             if now >= next_tick {
-                // Missed ticks are skipped: a pause of this process says nothing about the others.
+                // Do not catch up on missed ticks. Otherwise a pause of this process would look
+                // like silence of the other name servers, and cause an election.
                 next_tick = now + TICK;
                 self.tick()?;
             }
@@ -209,12 +217,14 @@ impl ControllerRaftDriver {
 
     /// Extends the leader's lease if `message` acknowledges one of its heartbeats.
     fn record_heartbeat_ack(&self, message: &RaftPeerMessage) {
-        // A member with an empty volume may have voted in a later term, so it confirms nothing.
+        // Ignore a sender that is recovering from data loss. It may have voted in a later term and
+        // forgotten that, so its response does not prove that this leader is still current.
         if message.kind != RaftPeerMessageType::HeartbeatResponse || message.is_sender_recovering {
             return;
         }
 
-        // The context is the send time that `send` has put into the heartbeat.
+        // The response echoes the heartbeat's context, in which `send` has put the send
+        // time.
         let Ok(timestamp) = <[u8; 8]>::try_from(message.context.as_slice()) else {
             return;
         };
@@ -252,26 +262,30 @@ impl ControllerRaftDriver {
         }
     }
 
-    /// Makes the member's role and the committed table visible to the tasks that serve requests.
+    /// Makes the member's role and the committed table visible to the tasks that serve requests,
+    /// and wakes them. Also counts the elections of masters, and logs what has changed.
     fn publish(&mut self) -> Result<(), RaftDriverError> {
         let role = self.member.role();
-        let applied = self.member.compactable();
+        let applied_index = self.member.compactable();
         let is_leading = role.role == RaftRole::Leading;
         let followed_id = role
             .leader
             .filter(|leader| *leader != self.settings.raft_id);
 
         let mut state = self.shared.state.lock();
-        let is_new_leader = followed_id.is_some() && followed_id != state.followed_leader_id;
+        let follows_new_leader = followed_id.is_some() && followed_id != state.followed_leader_id;
         state.term = role.term;
         state.followed_leader_id = followed_id;
 
+        // The leader's state is valid for one term. Drop it if this member no longer leads in that
+        // term, and create it if the member has begun to lead.
         let ended_leadership = state
             .leadership
             .take_if(|leadership| !is_leading || leadership.term != role.term);
         let starts_leading = is_leading && state.leadership.is_none();
         if starts_leading {
-            // The member is `Leading` only when the entries of earlier terms are committed.
+            // The member is `Leading` only once all entries of earlier terms are committed, so the
+            // last table in its log is the committed one.
             state.leadership = Some(ControllerLeaderState::new(
                 role.term,
                 self.member.log().last_table()?,
@@ -281,12 +295,14 @@ impl ControllerRaftDriver {
             ));
         }
 
+        // If the proposed table is committed now, adopt it. A group with a new epoch has had an
+        // election.
         let changed_rows = state
             .leadership
             .as_mut()
-            .map_or_else(Vec::new, |leadership| leadership.commit(applied));
-        for (old, row) in &changed_rows {
-            if old.as_ref().is_none_or(|old| old.epoch != row.epoch) {
+            .map_or_else(Vec::new, |leadership| leadership.commit(applied_index));
+        for (old_row, row) in &changed_rows {
+            if old_row.as_ref().is_none_or(|old| old.epoch != row.epoch) {
                 let reason = row.election.reason.to_string();
                 *state.master_elections_by_reason.entry(reason).or_default() += 1;
             }
@@ -303,19 +319,21 @@ impl ControllerRaftDriver {
             tracing::info!("controller: leader in term {}", role.term);
         }
         if let Some(leader) = followed_id.and_then(|id| self.settings.peers.get(&id))
-            && is_new_leader
+            && follows_new_leader
         {
             tracing::info!("controller: follows {leader} in term {}", role.term);
         }
-        for (old, row) in &changed_rows {
-            log_change(old.as_ref(), row);
+        for (old_row, row) in &changed_rows {
+            log_change(old_row.as_ref(), row);
         }
         Ok(())
     }
 
-    /// Proposes the staged changes as one entry.
+    /// Appends a table with the staged changes to the log, as one entry. Does nothing if this
+    /// member does not lead, if an entry is still in flight, or if no entry is needed.
     fn propose(&mut self) -> Result<(), RaftDriverError> {
-        if self.proposal_sequencer.check().is_err() {
+        // The gate is open only while this member may append entries.
+        if self.proposal_gate.check().is_err() {
             return Ok(());
         }
 
@@ -335,16 +353,19 @@ impl ControllerRaftDriver {
             (term, serde_json::to_string(table).map_err(io::Error::from)?)
         };
 
+        // Register the entry with the gate, and hand its frame to the log. `propose_pending` then
+        // takes the entry from the gate and appends it.
         let kind = RaftEntryKind::Tables;
         let length = frame.len() as u32;
         let stamped = self
-            .proposal_sequencer
+            .proposal_gate
             .stamp_as(term, index, kind, log.end(), length);
         log.set_proposed(frame);
         self.member.propose_pending()?;
 
-        // Fail if the entry was not appended. Otherwise the commit of another entry at this index
-        // would be mistaken for the commit of the table.
+        // Fail if the entry was not appended, which restarts the member and discards the proposal.
+        // Otherwise the commit of another entry at this index would be mistaken for the commit of
+        // the table.
         if stamped.is_err() || self.member.log().term(index) != Some(term) {
             return Err(RaftMemberError::State("the leader could not append an entry").into());
         }
@@ -353,7 +374,9 @@ impl ControllerRaftDriver {
 
     /// Queues a message for its peer. It is dropped if the queue is full; Raft will retry.
     fn send(&self, mut message: RaftPeerMessage) {
-        // The follower echoes the context, so that the lease starts at the time of sending.
+        // Put the current time into the heartbeat's context, which the follower echoes. The
+        // leader's lease is then measured from the time of sending, not from the time of the
+        // response.
         if message.kind == RaftPeerMessageType::Heartbeat && message.context.is_empty() {
             let now_us = u64::try_from(self.shared.now().as_micros()).unwrap_or(u64::MAX);
             message.context = now_us.to_be_bytes().to_vec();

@@ -49,8 +49,8 @@ const READS: [i32; 4] = [
 /// The requests with which an administrator changes the table.
 const CHANGES: [i32; 2] = [request::CONTROLLER_ELECT_MASTER, request::CLEAN_BROKER_DATA];
 
-/// How long to wait for a switchover. The controller abandons a switchover that has not begun by
-/// then.
+/// How long a request to elect a master waits for the switchover. The controller abandons a
+/// switchover that has not begun by then.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for the leader's response to a forwarded read or heartbeat.
 const FORWARDING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -62,14 +62,16 @@ const MAX_WAITING_BYTES: usize = 16 * 1024 * 1024;
 /// A waiting request counts as at least this many bytes.
 const MIN_REQUEST_WEIGHT: usize = 4 * 1024;
 
-/// Whether the main port of a name server serves this request of the controller.
+/// Whether `code` is an administrator's request to the controller. These requests are also served
+/// on the name server's main port.
 pub(crate) fn is_admin_request(code: i32) -> bool {
     READS.contains(&code) || CHANGES.contains(&code)
 }
 
 #[derive(Debug, thiserror::Error)]
 enum ControllerRequestError {
-    /// An administrator's request has changed nothing, and may be retried on another name server.
+    /// This name server does not lead. The request has changed nothing, so it may be retried on
+    /// another name server.
     #[error("this name server does not lead the controller")]
     NotLeader,
     #[error(
@@ -181,8 +183,8 @@ pub(crate) struct ControllerRequestProcessor {
     /// Tracks the tasks of waiting requests, the listener and the Raft senders.
     pub(super) tasks: TaskTracker,
     shutdown: CancellationToken,
-    /// Reads have their own limit, so that they cannot crowd out other requests although they need
-    /// no account.
+    /// Reads have their own limit. Anyone can send them without an account, so they must not be
+    /// able to crowd out other requests.
     pending_read_permits: Arc<Semaphore>,
     pending_raft_message_permits: Arc<Semaphore>,
     pending_change_permits: Arc<Semaphore>,
@@ -218,7 +220,8 @@ impl ControllerRequestProcessor {
         }
     }
 
-    /// Serves a request. `local` is `None` on the main port.
+    /// Serves a request. The response is written to `out`, or sent later by a task. `local` is the
+    /// state of a connection to the controller's port, and `None` on the name server's main port.
     pub(crate) fn process(
         self: &Arc<Self>,
         connection: &Arc<Connection>,
@@ -232,8 +235,9 @@ impl ControllerRequestProcessor {
             Err(error) => {
                 let code = request.header.code;
 
-                // Throttle failed sign-ins. A deferred request is processed again after the delay,
-                // and is then rejected without another delay.
+                // Slow down failed sign-ins by deferring the request. After the delay it is
+                // processed again, with `is_resumed` set, and is then rejected without another
+                // delay.
                 if error.code(code) == response::NO_PERMISSION && !connection.is_resumed() {
                     let delay = self.record_refusal(connection, request, &error);
                     if !delay.is_zero() {
@@ -260,6 +264,8 @@ impl ControllerRequestProcessor {
             tracing::warn!(from = %connection.peer(), what, total, "audit: refused: {error}");
         }
 
+        // Only a wrong signature is a failed sign-in. A request that names no user guesses no
+        // secret.
         let names_user = request.header.ext_get(ACCESS_KEY).is_some();
         if names_user && matches!(error, ControllerRequestError::Unsigned) {
             self.sign_in_throttle.record_failure(now)
@@ -275,6 +281,8 @@ impl ControllerRequestProcessor {
 
     /// Authorizes a request and routes it to its handler. Returns `None` if the response is sent
     /// later.
+    ///
+    /// `local` is `None` on the main port, which serves neither Raft messages nor heartbeats.
     fn dispatch(
         self: &Arc<Self>,
         connection: &Arc<Connection>,
@@ -316,32 +324,37 @@ impl ControllerRequestProcessor {
         let command = view.to_command();
         let this = Arc::clone(self);
 
-        // A broker can ask a follower to pass its heartbeat on to the leader.
-        let addressee = command.ext(FORWARD_TO);
-        let is_for_followed_leader =
-            addressee.is_some_and(|name| self.followed().is_some_and(|leader| leader.name == name));
+        // A broker that cannot reach the leader sends its heartbeat to a follower, and names the
+        // leader in `FORWARD_TO`. Forward the heartbeat if this name server follows that leader.
+        let forward_to = command.ext(FORWARD_TO);
+        let is_for_followed_leader = forward_to.is_some_and(|name| {
+            self.followed_leader()
+                .is_some_and(|leader| leader.name == name)
+        });
         if is_for_followed_leader {
             let work = async move { this.forward(command).await };
             self.respond_later(connection, view, permit, work);
             return Ok(());
         }
 
-        let report: ReplicaHeartbeat = command.json().map_err(invalid)?;
-        let group = report.broker_name.clone();
+        let heartbeat: ReplicaHeartbeat = command.json().map_err(invalid)?;
+        let group = heartbeat.broker_name.clone();
 
-        // A forwarded heartbeat arrives on a follower's connection. If that connection closes, it
-        // says nothing about the broker.
-        local.has_received_heartbeats |= addressee.is_none();
+        // When a broker's connection closes, the elector is told about it. That applies only to
+        // direct heartbeats: a forwarded one arrives on a follower's connection, whose end says
+        // nothing about the broker.
+        local.has_received_heartbeats |= forward_to.is_none();
 
-        // Record the heartbeat on the connection's task, so that it precedes `connection_closed`.
-        let (term, id) = self.record(connection.id(), report)?;
-        let work = async move { this.heartbeat(term, &group, id).await };
+        // Record the heartbeat here and not in the spawned task. Otherwise the elector could learn
+        // that the connection has closed before it sees the heartbeat.
+        let (term, replica_id) = self.record_heartbeat(connection.id(), heartbeat)?;
+        let work = async move { this.answer_heartbeat(term, &group, replica_id).await };
         self.respond_later(connection, view, permit, work);
         Ok(())
     }
 
-    /// Serves an administrator's request in a task. If `may_forward` is set and this name server does
-    /// not lead, the request is forwarded to the leader.
+    /// Serves an administrator's request in a task. If `may_forward` is set and this name server
+    /// does not lead, the request is forwarded to the leader.
     fn start_admin_request(
         self: &Arc<Self>,
         connection: &Arc<Connection>,
@@ -413,11 +426,12 @@ impl ControllerRequestProcessor {
         });
     }
 
-    /// The response for an error. A follower's response names the leader.
+    /// Builds the response for an error. If the request failed because this name server is a
+    /// follower, the response names the leader.
     fn refusal(&self, request_code: i32, error: &ControllerRequestError) -> RemotingCommand {
         let code = error.code(request_code);
         match error {
-            NotLeader if self.followed().is_none() => {
+            NotLeader if self.followed_leader().is_none() => {
                 RemotingCommand::error(code, NoLeader.to_string())
             }
             NotLeader => {
@@ -428,7 +442,7 @@ impl ControllerRequestProcessor {
     }
 
     /// The leader that this name server follows.
-    fn followed(&self) -> Option<&ControllerPeer> {
+    fn followed_leader(&self) -> Option<&ControllerPeer> {
         self.settings
             .peers
             .get(&self.shared.state.lock().followed_leader_id?)
@@ -436,13 +450,13 @@ impl ControllerRequestProcessor {
 
     fn metadata(&self) -> GetMetaDataResponseHeader {
         let settings = &self.settings;
-        let is_leader = self.term().is_ok();
+        let is_leader = self.leading_term().is_ok();
         let this_peer = if is_leader {
             settings.peers.get(&settings.raft_id)
         } else {
             None
         };
-        let leader = this_peer.or_else(|| self.followed());
+        let leader = this_peer.or_else(|| self.followed_leader());
 
         let peers: Vec<_> = settings
             .peers
@@ -484,8 +498,9 @@ impl ControllerRequestProcessor {
         Ok(from)
     }
 
-    /// The term in which this name server leads.
-    fn term(&self) -> Result<u64> {
+    /// The term in which this name server leads. Fails with `NotLeader` if it does not lead, or is
+    /// cut off from the majority.
+    fn leading_term(&self) -> Result<u64> {
         let state = self.shared.state.lock();
         match &state.leadership {
             Some(leader) if !leader.is_cut_off(self.shared.now()) => Ok(leader.term),
@@ -493,17 +508,19 @@ impl ControllerRequestProcessor {
         }
     }
 
-    /// Calls `step` after each round of the Raft thread until it returns a result.
+    /// Calls `step` with the leader's state and the current time, now and after each round of the
+    /// Raft thread, until `step` returns `Some`.
     ///
-    /// `step` is called only while this name server holds the lease of `term` and no change of
-    /// `group` is in flight. Returns `None` if `limit` passes or the term ends first.
+    /// `step` is called only while the state is *settled*: this name server holds the lease of
+    /// `term` and, if `group` is given, also holds the lease for that group and has no change of it
+    /// in flight. Returns `None` if `timeout` passes or the term ends first.
     async fn when_settled<T>(
         &self,
         (term, group): (u64, Option<&str>),
-        limit: Duration,
+        timeout: Duration,
         mut step: impl FnMut(&mut ControllerLeaderState, Duration) -> Option<T>,
     ) -> Option<T> {
-        let deadline = tokio::time::Instant::now() + limit;
+        let deadline = tokio::time::Instant::now() + timeout;
         loop {
             // Register before checking, so that no notification is missed.
             let round_ended = pin!(self.shared.raft_loop_iteration_ended.notified());
@@ -528,8 +545,9 @@ impl ControllerRequestProcessor {
         }
     }
 
-    /// Calls `step` once, under the conditions of [`Self::when_settled`]. Waits at most one
-    /// election timeout for them.
+    /// Calls `step` once, as soon as the state is settled (see [`Self::when_settled`]). `scope` is
+    /// the term and, optionally, a broker group. Fails with `NotLeader` if the term ends or an
+    /// election timeout passes first.
     async fn once_settled<T>(
         &self,
         scope: (u64, Option<&str>),
@@ -549,7 +567,11 @@ impl ControllerRequestProcessor {
     }
 
     /// Passes a heartbeat to the elector. Returns the current term and the broker's replica id.
-    fn record(&self, connection: u64, report: ReplicaHeartbeat) -> Result<(u64, ReplicaId)> {
+    fn record_heartbeat(
+        &self,
+        connection: u64,
+        report: ReplicaHeartbeat,
+    ) -> Result<(u64, ReplicaId)> {
         let mut state = self.shared.state.lock();
         let leader = state.leadership.as_mut().ok_or(NotLeader)?;
         let now = self.shared.now();
@@ -562,8 +584,14 @@ impl ControllerRequestProcessor {
         Ok((leader.term, id))
     }
 
-    /// Lets the elector decide on `group`, and responds to a heartbeat once any change is committed.
-    async fn heartbeat(&self, term: u64, group: &str, id: ReplicaId) -> Result<RemotingCommand> {
+    /// Lets the elector decide on `group`, and responds to a heartbeat once any change is
+    /// committed.
+    async fn answer_heartbeat(
+        &self,
+        term: u64,
+        group: &str,
+        id: ReplicaId,
+    ) -> Result<RemotingCommand> {
         let scope = (term, Some(group));
         let decide = |leader: &mut ControllerLeaderState, now| {
             let change = leader.master_elector.decide(
@@ -576,6 +604,8 @@ impl ControllerRequestProcessor {
         };
         self.once_settled(scope, decide).await?;
 
+        // Wait until the group is settled again, so that the response reflects only committed
+        // changes.
         let respond = |leader: &mut ControllerLeaderState, now| {
             Ok(leader
                 .master_elector
@@ -586,7 +616,7 @@ impl ControllerRequestProcessor {
 
     /// Serves an administrator's request on the leader.
     async fn administer(&self, command: &RemotingCommand) -> Result<RemotingCommand> {
-        let term = self.term()?;
+        let term = self.leading_term()?;
         match command.code {
             request::CONTROLLER_ELECT_MASTER => {
                 let fields = command.header().map_err(invalid)?;
@@ -652,7 +682,8 @@ impl ControllerRequestProcessor {
         self.once_settled((term, None), read_statuses).await
     }
 
-    /// Promotes a member to master, and responds once it has taken over.
+    /// Promotes a member to master, and responds once it has taken over. Fails if another member is
+    /// elected instead, or if the outcome is still unknown after [`PROMOTE_TIMEOUT`].
     async fn elect_master(
         &self,
         term: u64,
@@ -660,13 +691,16 @@ impl ControllerRequestProcessor {
     ) -> Result<RemotingCommand> {
         let group = fields.broker_name.as_str();
         let scope = (term, Some(group));
+
+        // Without a broker id, or with a negative one, the elector chooses the member.
         let target = fields
             .broker_id
-            .filter(|id| *id >= 0)
+            .filter(|broker_id| *broker_id >= 0)
             .map(i64::unsigned_abs);
 
-        // Ask for the promotion. A switchover is carried out later, through heartbeats; a forced
-        // election is staged immediately.
+        // Ask the elector for the promotion. An orderly switchover (`Awaited`) is carried out by
+        // later heartbeats. A forced election is staged immediately, and comes with an estimate of
+        // the data that it loses.
         let promote = |leader: &mut ControllerLeaderState, now| {
             let epoch = row_of(leader, &fields.cluster_name, group)?.map_or(0, |row| row.epoch);
             let table = &leader.committed_table;
@@ -675,20 +709,23 @@ impl ControllerRequestProcessor {
                 .master_elector
                 .promote(table, group, target, fields.accept_loss, times)?
             {
-                MasterPromotionOutcome::Awaited(id) => Ok((id, epoch, None)),
+                MasterPromotionOutcome::Awaited(promoted_id) => Ok((promoted_id, epoch, None)),
                 MasterPromotionOutcome::Forced(change, loss) => {
-                    let id = change.state.as_ref().map_or(0, |row| row.master);
+                    let promoted_id = change.state.as_ref().map_or(0, |row| row.master);
                     self.stage(leader, *change)?;
-                    Ok((id, epoch, Some(loss.to_string())))
+                    Ok((promoted_id, epoch, Some(loss.to_string())))
                 }
             }
         };
-        let (id, old_epoch, estimated_loss) = self.once_settled(scope, promote).await?;
+        let (promoted_id, old_epoch, estimated_loss) = self.once_settled(scope, promote).await?;
 
-        // Wait until the member has taken over, or another member has been elected instead.
+        // Wait until the member has taken over, or another member has been elected instead. The
+        // closure returns `None` to keep waiting.
         let check_outcome = |leader: &mut ControllerLeaderState, now| {
             let row = leader.committed_table.get(group)?;
-            if row.master != id {
+            if row.master != promoted_id {
+                // If the epoch is unchanged, the old master is still in place. A later epoch
+                // means that another member has won an election.
                 let error = ControllerRequestError::OtherElected(row.master);
                 return (row.epoch > old_epoch).then_some(Err(error));
             }
@@ -730,14 +767,15 @@ impl ControllerRequestProcessor {
         };
         self.once_settled(scope, forget).await?;
 
-        // The group settles again when the change is committed.
+        // Wait for the commit: the group is not settled while its change is in flight.
         let committed = self.once_settled(scope, |_, _| Ok(success())).await;
         committed.map_err(|_| OutcomeUnknown("the controller has lost its majority"))
     }
 
-    /// Sends an authorized request to the leader's controller port, which does not forward it again.
+    /// Sends an authorized request to the leader's controller port, which does not forward it
+    /// again.
     async fn forward(&self, command: RemotingCommand) -> Result<RemotingCommand> {
-        let leader = &self.followed().ok_or(NoLeader)?.address;
+        let leader = &self.followed_leader().ok_or(NoLeader)?.address;
         let is_change = CHANGES.contains(&command.code);
         let timeout = if is_change {
             FORWARDED_CHANGE_TIMEOUT
@@ -749,6 +787,9 @@ impl ControllerRequestProcessor {
         request.ext_fields = command.ext_fields;
 
         let client = &self.forwarding_client;
+
+        // Fail with `NoLeader` where a retry is safe. If the leader may have received a change but
+        // has not responded, the outcome is unknown.
         match client.invoke_or_disconnect(leader, request, timeout).await {
             Ok(reply) if reply.code == response::CONTROLLER_NOT_LEADER => Err(NoLeader),
             Ok(reply) => Ok(reply),
@@ -772,7 +813,8 @@ fn reserve(limit: &Arc<Semaphore>, view: &RemotingRequestView<'_>) -> Result<Own
     permit.map_err(|_| ControllerRequestError::Busy)
 }
 
-/// The row of a group, which must belong to `cluster` unless that is empty.
+/// The committed row of `group`, or `None` if the group is unknown. Fails if `cluster` is not empty
+/// and the group belongs to another cluster.
 fn row_of<'a>(
     leader: &'a ControllerLeaderState,
     cluster: &str,

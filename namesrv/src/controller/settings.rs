@@ -41,8 +41,8 @@ pub(crate) struct ControllerSettings {
     pub(super) raft_id: u64,
     pub(crate) port: u16,
     pub(super) election_timeout: ElectionTimeout,
-    /// The directory for the Raft files. Each id has its own, because Apache's examples run three
-    /// name servers with the same path.
+    /// The directory for the Raft files. It is a subdirectory named after this name server's id,
+    /// because Apache's examples run three name servers with the same `controllerStorePath`.
     pub(super) directory: PathBuf,
     /// The accounts that may send heartbeats and changes; if empty, anyone may. The first account
     /// signs this name server's Raft messages.
@@ -58,6 +58,9 @@ impl ControllerSettings {
 
         let peers_by_name = parse_peers(&config.controller_d_leger_peers)?;
         let self_id = &config.controller_d_leger_self_id;
+
+        // Raft ids are assigned from 1 in the order of the names. Find this name server's id and
+        // port.
         let self_entry = (1..)
             .zip(&peers_by_name)
             .find(|(_, (name, _))| *name == self_id);
@@ -70,7 +73,9 @@ impl ControllerSettings {
 
         let election_timeout = read_election_timeout(config)?;
         let authorized_accounts = read_accounts(config)?;
-        let store = match config.controller_store_path.as_str() {
+
+        // By default, the controller's files are next to the KV file.
+        let store_path = match config.controller_store_path.as_str() {
             "" => config.kv_config_path.with_file_name("controller"),
             path => PathBuf::from(path),
         };
@@ -84,7 +89,7 @@ impl ControllerSettings {
             raft_id,
             port,
             election_timeout,
-            directory: store.join(self_id),
+            directory: store_path.join(self_id),
             authorized_accounts,
         }))
     }
@@ -99,8 +104,9 @@ impl ControllerSettings {
         }
     }
 
-    /// The group's name and its list of ids, on which all of the controller's name servers and
-    /// their volumes must agree. With different lists of ids, two majorities could exist.
+    /// The controller's identity: `controllerDLegerGroup` and the names of all peers, as in
+    /// `group(n0,n1,n2)`. All name servers and their directories must agree on it, because with
+    /// different lists of peers, two majorities could exist.
     pub(super) fn identity(&self) -> String {
         let names: Vec<_> = self.peers.values().map(|peer| peer.name.as_str()).collect();
         format!("{}({})", self.dledger_group, names.join(","))
@@ -121,7 +127,8 @@ fn read_election_timeout(config: &NamesrvConfig) -> Result<ElectionTimeout, Cont
     }
 }
 
-/// Reads the authorized accounts. The second account takes effect only if the first is set.
+/// Reads the authorized accounts: `innerClientAuthenticationCredentials` and, only if that is set,
+/// `otherInnerClientAuthenticationCredentials`.
 fn read_accounts(config: &NamesrvConfig) -> Result<Vec<Credentials>, ControllerConfigError> {
     let first = parse_account(
         "innerClientAuthenticationCredentials",
@@ -135,7 +142,8 @@ fn read_accounts(config: &NamesrvConfig) -> Result<Vec<Credentials>, ControllerC
         return Ok(Vec::new());
     }
 
-    // Accept both forms: we sign with the derived account, Apache's tools with the configured one.
+    // Accept each account in two forms. Our programs sign with the account that `for_controller`
+    // derives, whereas Apache's tools sign with the configured account itself.
     let accounts = first
         .into_iter()
         .chain(second)

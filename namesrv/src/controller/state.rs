@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use super::leadership::ControllerLeaderState;
 
-/// The reasons for an election. Each has a metric series from the start, so that its first election
-/// shows as an increase.
+/// The reasons for an election. Each has a metric series that starts at 0, so that even the first
+/// election for a reason shows as an increase.
 const ELECTION_REASONS: [ElectionReason; 7] = [
     ElectionReason::Created,
     ElectionReason::MasterLost,
@@ -28,7 +28,7 @@ pub(super) struct LeadershipState {
     pub(super) term: u64,
     /// The Raft id of the leader that this name server follows.
     pub(super) followed_leader_id: Option<u64>,
-    /// Set while this name server leads and has applied all earlier terms.
+    /// Set while this name server leads and has applied all entries of earlier terms.
     pub(super) leadership: Option<ControllerLeaderState>,
     /// The elections of masters that this process has committed, by reason.
     pub(super) master_elections_by_reason: BTreeMap<String, u64>,
@@ -36,7 +36,7 @@ pub(super) struct LeadershipState {
 
 impl LeadershipState {
     /// The leader's state, if this name server leads and holds the lease.
-    pub(super) fn confirmed(&self, now: Duration) -> Option<&ControllerLeaderState> {
+    pub(super) fn leader_with_lease(&self, now: Duration) -> Option<&ControllerLeaderState> {
         self.leadership
             .as_ref()
             .filter(|leader| leader.has_lease(now))
@@ -69,10 +69,12 @@ impl SharedLeadership {
         self.started.elapsed()
     }
 
+    /// Adds the controller's metrics. This name server counts as the leader only while it holds the
+    /// lease.
     pub(super) fn add_metrics(&self, page: &mut MetricsPage) {
         let state = self.state.lock();
         let now = self.now();
-        let leader = state.confirmed(now);
+        let leader = state.leader_with_lease(now);
 
         page.flag(
             "rocketmq_controller_is_leader",
@@ -93,7 +95,9 @@ impl SharedLeadership {
         let groups = leader.map_or_else(Vec::new, |leader| {
             leader.master_elector.status(&leader.committed_table, now)
         });
-        // Skip groups without a running member: they may have been removed on purpose.
+        // Only the leader knows the status of the groups. It skips groups without a running member:
+        // they may have been removed on purpose, so their lack of a master is no reason for an
+        // alert.
         let has_running_member =
             |group: &&BrokerGroupFailoverStatus| group.members.values().any(|m| m.is_alive);
         let to_series = |group: &BrokerGroupFailoverStatus| {

@@ -30,7 +30,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// What wakes the Raft thread.
 pub(super) enum RaftThreadEvent {
-    /// A message, the frames of its entries, and its share of the limit of waiting messages.
+    /// A Raft message, the frames of its entries, and a permit that charges its size against the
+    /// limit on waiting messages.
     Message(Box<RaftPeerMessage>, Bytes, OwnedSemaphorePermit),
     /// A connection to or from this peer has failed.
     PeerLost(u64),
@@ -72,10 +73,12 @@ pub(super) struct RaftPeerSender {
 }
 
 impl RaftPeerSender {
+    /// Sends the encoded messages from `bodies` one at a time, until the channel closes. After a
+    /// failure, it reports the peer as lost to the Raft thread and pauses.
     pub(super) async fn run(self, mut bodies: mpsc::Receiver<Bytes>) {
         let peer = &self.peer;
         let address = &self.peer.address;
-        let mut outage = LogThrottle::for_starting_peer(Instant::now());
+        let mut failure_log_throttle = LogThrottle::for_starting_peer(Instant::now());
 
         while let Some(body) = bodies.recv().await {
             let request = RemotingCommand::request(request_code::CONTROLLER_RAFT_MESSAGE)
@@ -85,9 +88,12 @@ impl RaftPeerSender {
                 .client
                 .invoke_or_disconnect(address, request, SEND_TIMEOUT);
 
-            let reason = match call.await {
+            let failure_reason = match call.await {
                 Ok(response) if response.is_success() => {
-                    if outage.record_success(Instant::now()).is_some() {
+                    if failure_log_throttle
+                        .record_success(Instant::now())
+                        .is_some()
+                    {
                         tracing::info!("controller: {peer} is reachable again");
                     }
                     continue;
@@ -96,14 +102,15 @@ impl RaftPeerSender {
                 Err(error) => error.to_string(),
             };
 
-            if outage.record_failure(Instant::now(), &reason) {
-                tracing::warn!("controller: cannot send to {peer}: {reason}");
+            if failure_log_throttle.record_failure(Instant::now(), &failure_reason) {
+                tracing::warn!("controller: cannot send to {peer}: {failure_reason}");
             }
             let _ = self
                 .raft_thread_events
                 .send(RaftThreadEvent::PeerLost(self.peer_raft_id));
 
-            // Discard the messages that were queued during the failure, because they are stale.
+            // Discard the messages that were queued in the meantime. They are stale, and Raft
+            // resends what the peer still needs.
             while bodies.try_recv().is_ok() {}
             tokio::time::sleep(RETRY_PAUSE).await;
         }

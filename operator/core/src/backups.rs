@@ -27,8 +27,8 @@ pub enum BackupProgress {
         time: i64,
         bytes: i64,
     },
-    /// The backup is not complete yet. Holds the reason, if it is known.
-    Waits(Option<String>),
+    /// The backup is not complete yet. Holds the reason for the delay, if it is known.
+    Pending(Option<String>),
 }
 
 /// Returns the brokers that should create the backup. If the cluster cannot be backed up, the error
@@ -70,43 +70,45 @@ pub fn pending_status(backup: &RocketBackup, reason: &str, now: &Time) -> Rocket
     status(backup, BackupPhase::Pending, ready, now)
 }
 
-/// Returns the status that follows from the brokers' responses.
+/// Returns the status that follows from the brokers' responses: Completed if every group has been
+/// backed up, and Running otherwise.
 pub fn status_from_progress(
     backup: &RocketBackup,
     responses: &[(BackupSourcePod, BackupProgress)],
     now: &Time,
 ) -> RocketBackupStatus {
-    let mut groups = Vec::new();
-    let mut waits = Vec::new();
+    // Sort the groups into those that are backed up and those that are still awaited.
+    let mut completed = Vec::new();
+    let mut wait_reasons = Vec::new();
     for (target, response) in responses {
         match (response, &target.pod) {
             (BackupProgress::Done { time, bytes }, Some(pod)) => {
-                groups.push(BrokerGroupBackupStatus {
+                completed.push(BrokerGroupBackupStatus {
                     name: target.group.clone(),
                     pod: pod.clone(),
                     time: Time(Timestamp::from_millisecond(*time).unwrap_or(now.0)),
                     size_bytes: *bytes,
                 })
             }
-            (BackupProgress::Waits(Some(reason)), Some(pod)) => {
-                waits.push(format!("{pod}: {reason}"))
+            (BackupProgress::Pending(Some(reason)), Some(pod)) => {
+                wait_reasons.push(format!("{pod}: {reason}"))
             }
-            (_, Some(pod)) => waits.push(format!("{pod} is backing up its store")),
-            (_, None) => waits.push(format!("{} has no master", target.group)),
+            (_, Some(pod)) => wait_reasons.push(format!("{pod} is backing up its store")),
+            (_, None) => wait_reasons.push(format!("{} has no master", target.group)),
         }
     }
 
-    if !waits.is_empty() {
-        let ready = ConditionUpdate::new(READY, false, "Running", list(&waits));
+    if !wait_reasons.is_empty() {
+        let ready = ConditionUpdate::new(READY, false, "Running", list(&wait_reasons));
         return RocketBackupStatus {
-            broker_groups: groups,
+            broker_groups: completed,
             ..status(backup, BackupPhase::Running, ready, now)
         };
     }
 
-    let size_bytes = groups.iter().map(|group| group.size_bytes).sum();
+    let size_bytes = completed.iter().map(|group| group.size_bytes).sum();
     let size = format_size(size_bytes);
-    let message = format!("backed up {size} from {} broker groups", groups.len());
+    let message = format!("backed up {size} from {} broker groups", completed.len());
     let ready = ConditionUpdate::new(READY, true, "Completed", message);
     let keep = keep_seconds(backup).map(|seconds| SignedDuration::from_secs(seconds.into()));
 
@@ -114,7 +116,7 @@ pub fn status_from_progress(
         completed_at: Some(now.clone()),
         expires_at: keep.and_then(|keep| Some(Time(now.0.checked_add(keep).ok()?))),
         size_bytes: Some(size_bytes),
-        broker_groups: groups,
+        broker_groups: completed,
         ..status(backup, BackupPhase::Completed, ready, now)
     }
 }
@@ -213,7 +215,7 @@ mod tests {
             time: 5_000,
             bytes: 3 << 19,
         };
-        let waits = BackupProgress::Waits(Some("no bucket".to_owned()));
+        let waits = BackupProgress::Pending(Some("no bucket".to_owned()));
         let one = backup(json!("2h"));
         let status = status_from_progress(
             &one,

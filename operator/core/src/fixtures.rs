@@ -59,8 +59,9 @@ pub(crate) fn healthy(cluster: &ValidatedClusterSpec) -> ObservedCluster {
             listeners: crate::build::listeners_of(template.spec.as_ref().unwrap()),
             enforces_users: cluster.security.authentication
                 == Some(crate::api::SecurityEnforcementMode::Enforcing),
-            signs: (cluster.security.authentication.is_some() && file.contains("brokerName"))
-                .then_some(cluster.security.signs),
+            password_rotation: (cluster.security.authentication.is_some()
+                && file.contains("brokerName"))
+            .then_some(cluster.security.password_rotation),
             name: wanted.pod,
             ..ObservedPod::default()
         });

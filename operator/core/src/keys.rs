@@ -14,7 +14,10 @@ pub fn is_dynamic(name: &str) -> bool {
     broker_key(name).is_some_and(|key| key.mutability == ConfigKeyMutability::Dynamic)
 }
 
-/// Why this value is wrong for the key. `None` also for unknown keys, of which the broker warns.
+/// Returns why `value` is invalid for the key, or `None` if it is valid.
+///
+/// An unknown key is not an error, because the broker only warns about it. Neither is a value out
+/// of range if the broker clamps it.
 pub fn value_error(name: &str, value: &str) -> Option<String> {
     let key = broker_key(name)?;
     let Some(config) = key.parse(value) else {
@@ -28,8 +31,8 @@ pub fn value_error(name: &str, value: &str) -> Option<String> {
     (!CLAMPED_KEYS.contains(&name)).then(|| format!("{value} is not between {low} and {high}"))
 }
 
-/// Returns whether a broker that is configured with the value `desired` reports the value
-/// `running`.
+/// Returns whether `desired` and `running` are the same setting of the key, once a broker has
+/// parsed and clamped both values.
 pub fn values_equal(name: &str, desired: &str, running: &str) -> bool {
     let effective = |text| {
         let mut config = broker_key(name)?.parse(text)?;

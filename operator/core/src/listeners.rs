@@ -51,8 +51,11 @@ impl AddressResolver<'_> {
         self.services.get(name.as_str()).copied()
     }
 
-    /// Returns the host at which `port` leads to the same pods as the internal Service `name`, or
-    /// `None` until Kubernetes has set up that route. `pod` is one of these pods.
+    /// Returns the host that clients use, with `port`, to reach the pods of the internal Service
+    /// `name` through this listener. Returns `None` until Kubernetes has set up that route.
+    ///
+    /// A host from the spec takes precedence over the address that Kubernetes assigns. For node
+    /// ports and host ports, that address is the IP of the node on which `pod` runs.
     fn host(
         &self,
         name: &str,
@@ -66,7 +69,8 @@ impl AddressResolver<'_> {
         let service = self.service(name);
 
         match listener.r#type {
-            // Until a pod restarts, these ports of its node may belong to another listener.
+            // A pod that was created without this listener gets it only when it restarts. Until
+            // then, the ports of its node may lead to another listener.
             ListenerType::HostPort => {
                 let observed_pod = pod.and_then(|pod| self.observed.pod(pod));
                 if observed_pod.is_some_and(|pod| pod.listener(&listener.name).is_none()) {
@@ -74,7 +78,8 @@ impl AddressResolver<'_> {
                 }
                 configured_host.or_else(node_ip)
             }
-            // If Kubernetes has rejected the node port, it belongs to some other Service.
+            // Wait until the Service really has the node port. If Kubernetes has rejected the port,
+            // it leads to some other Service.
             ListenerType::NodePort => {
                 let mut ports = service?.spec.as_ref()?.ports.iter().flatten();
                 ports.find(|service_port| service_port.node_port == Some(port))?;
@@ -100,6 +105,10 @@ impl AddressResolver<'_> {
         for desired in desired_pods(cluster) {
             let pod = &desired.pod;
             let is_broker = desired.component == ClusterComponent::Broker;
+
+            // Find the internal Service of the pod, and the ports that clients use. The name
+            // servers share a Service that is named after their StatefulSet, and have no gRPC port.
+            // Each broker has a Service that is named after its pod.
             let (service_name, port, grpc_port) = match listener.first_port {
                 first_port if !is_broker => (
                     &desired.stateful_set,
@@ -118,6 +127,9 @@ impl AddressResolver<'_> {
                 let missing =
                     || format!("{pod} has no address of the listener {} yet", listener.name);
                 addresses.missing.get_or_insert_with(missing);
+
+                // If the broker's Service exists but is not up to date, clients can still use its
+                // former address. Marking the broker as pending keeps that address published.
                 if is_broker && self.service(service_name).is_some() {
                     addresses.pending.insert(pod.clone());
                 }
@@ -148,7 +160,8 @@ impl AddressResolver<'_> {
 /// which a broker registers to the address for clients. Brokers also look up the gRPC addresses in
 /// this table.
 ///
-/// A value of `None` keeps the previous entry. See [`ListenerAddresses::pending`].
+/// A value of `None` tells the caller to keep the entry that the name servers already have. It is
+/// used for the brokers in [`ListenerAddresses::pending`].
 pub fn address_mapping(observed: &ObservedCluster) -> BTreeMap<String, Option<String>> {
     let mut table = BTreeMap::new();
     for (listener, addresses) in &observed.listeners {

@@ -124,11 +124,12 @@ pub struct ReconcilePlan {
     pub outdated: Vec<OutdatedPod>,
     /// The conditions that the next steps are waiting for.
     pub waiting: Waits,
+    /// The requested changes that are refused, each with its reason.
     pub refusals: Vec<RejectedSpecChange>,
     /// Config keys to set in running brokers.
-    pub configure: Vec<BrokerConfigUpdate>,
-    /// StatefulSets whose volumes should be larger.
-    pub grow: Vec<VolumeExpansion>,
+    pub config_updates: Vec<BrokerConfigUpdate>,
+    /// The StatefulSets whose volumes should be larger, or of another storage class.
+    pub volume_expansions: Vec<VolumeExpansion>,
     /// Volume claims whose owners or annotations have to change.
     pub claim_updates: Vec<ClaimUpdate>,
     /// Steps that add or remove broker groups.
@@ -139,10 +140,10 @@ pub struct ReconcilePlan {
     /// its turn.
     pub update: Option<PendingUpgrade>,
     /// Whether it is the cluster's turn to receive the changes of this version of the operator.
-    pub takes_update: bool,
+    pub may_apply_update: bool,
     /// Whether all changes are on hold, because the existing cluster cannot be turned into the
     /// requested one.
-    pub held: bool,
+    pub is_on_hold: bool,
 }
 
 /// A change of the members of a group that elects its master, or of their roles.
@@ -153,6 +154,7 @@ pub struct PlannedMembershipStep {
     /// The pod that gets the request: the leader of a dledger group, or a name server.
     pub leader: String,
     pub change: PlannedMembershipChange,
+    /// The reason for the change, as shown to the user.
     pub why: String,
 }
 
@@ -189,8 +191,11 @@ impl std::fmt::Display for PlannedMembershipChange {
 #[derive(Clone, Debug, PartialEq)]
 pub struct VolumeExpansion {
     pub stateful_set: String,
+    /// The uid of the existing StatefulSet.
     pub uid: String,
+    /// The current size of the smallest volume, such as `20Gi`.
     pub from: String,
+    /// The requested size.
     pub to: String,
     /// The new claim templates.
     pub claims: Vec<PersistentVolumeClaim>,
@@ -243,8 +248,10 @@ pub struct DesiredPod {
     pub ordinal: i32,
 }
 
-/// Returns every pod that a cluster should have, in the order of a rolling restart as far as the
-/// ordinals determine that order.
+/// Returns every pod that a cluster should have, which is none while it is hibernated.
+///
+/// The name servers come first, then each broker group, each from the highest ordinal down. A
+/// rolling restart starts from this order.
 pub fn desired_pods(cluster: &ValidatedClusterSpec) -> Vec<DesiredPod> {
     if cluster.hibernated {
         return Vec::new();
@@ -286,20 +293,26 @@ fn is_surplus_member(cluster: &ValidatedClusterSpec, pod: &str) -> bool {
 }
 
 /// Makes the plan for one reconcile from the requested spec and the observed state.
+///
+/// The first steps turn a copy of the spec into the spec that can be applied now: each `recall`
+/// restores the progress of earlier reconciles, and later steps advance that progress. The
+/// remaining steps build the objects and compare them with the running pods. Along the way, each
+/// step reports the changes that it refuses and what it is waiting for.
 pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> ReconcilePlan {
     // Complete a copy of the spec with the progress that earlier reconciles have recorded.
     let mut cluster = cluster.clone();
     let postponed_stop = terminating_claims::postpone_stops(&mut cluster, observed);
     cluster.broker.restored |= retention::resumes_all_groups(&cluster, observed);
     let pools = pools::recall(&mut cluster, observed);
-    let mut guard = rollback::RolloutGuard::recall(&mut cluster, observed);
+    let mut rollout_guard = rollback::RolloutGuard::recall(&mut cluster, observed);
     security::apply_effective_security(&mut cluster, observed);
 
-    // Only these two refusals put the whole cluster on hold. Later ones affect a single change.
+    // A switch to or from dledger, and an abandoned migration, put the whole cluster on hold. Each
+    // later refusal blocks only its own change.
     let mut refusals = Vec::from_iter(reject_dledger_switch(&cluster, observed));
     refusals.extend(migration::recall(&mut cluster, observed));
-    let held = !refusals.is_empty();
-    let may_act = !cluster.paused && !held;
+    let is_on_hold = !refusals.is_empty();
+    let may_act = !cluster.paused && !is_on_hold;
     let may_scale = may_act && !cluster.hibernated;
 
     refusals.extend(failover::recall(&mut cluster, observed));
@@ -308,7 +321,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     // Decide which groups exist for now, and how many brokers each of them has.
     let scaling = scaling::scale(&mut cluster, observed, may_scale);
     let migration = migration::advance(&mut cluster, observed, may_scale, &mut refusals);
-    let resize = if held {
+    let resize = if is_on_hold {
         resize::BrokerGroupResizePlan::default()
     } else {
         plan_group_sizes(&mut cluster, observed)
@@ -316,38 +329,46 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     refusals.extend(resize.refusals);
     refusals.extend(reject_unknown_fence(&cluster));
 
-    // Failover is not turned on or off while a new image is being checked.
-    let images = if may_act {
-        image_check::decide(&cluster, observed, |image| guard.is_good(image))
+    // Test new images before they reach the servers.
+    let image_plan = if may_act {
+        image_check::decide(&cluster, observed, |image| rollout_guard.is_good(image))
     } else {
         image_check::ImageCheckPlan::default()
     };
-    cluster.rollout.image_check.clone_from(&images.waiting);
-    let failover_rollout = if may_scale && images.waiting.is_none() {
+    cluster.rollout.image_check.clone_from(&image_plan.waiting);
+
+    // Failover is not turned on or off while a new image is being checked.
+    let failover_rollout = if may_scale && image_plan.waiting.is_none() {
         failover::advance(&mut cluster, observed)
     } else {
         failover::FailoverRolloutPlan::default()
     };
 
-    // `cluster` is final from here on, so the objects can be built.
+    // `cluster` is final from here on, so the objects can be built. They keep their old pod
+    // templates while an operator update or an image check is pending.
     let (mut objects, waiting_update) = update::build_effective(&cluster, observed);
-    let update = waiting_update.or_else(|| guard.pending_update(&cluster));
-    images.hold_templates(observed, &mut objects);
+    let update = waiting_update.or_else(|| rollout_guard.pending_update(&cluster));
+    image_plan.hold_templates(observed, &mut objects);
     update::pin_console(&cluster, &mut objects);
-    refusals.extend(images.refusal);
+    refusals.extend(image_plan.refusal);
     if cluster.hibernated {
         hibernate::stop_all(&mut objects);
     }
-    objects.pod_disruption_budgets = disruption_budget::build(&cluster, |name| {
+
+    // A pod that is down and is not expected back must not use up its disruption budget. That
+    // applies if the user ignores the pod, or if it is leaving its group.
+    let is_given_up = |name: &str| {
         let is_surplus = is_surplus_member(&cluster, name);
         observed
             .pod(name)
             .map_or(is_surplus, |pod| !pod.ready && (pod.ignored || is_surplus))
-    });
+    };
+    objects.pod_disruption_budgets = disruption_budget::build(&cluster, is_given_up);
+
     scaling::lost::record(&cluster, observed, &mut objects);
 
     // Decide which volumes are kept, and which ones grow.
-    let last_good = guard.last_good_versions();
+    let last_good = rollout_guard.last_good_versions();
     let claim_updates = retention::apply(
         &cluster,
         observed,
@@ -355,7 +376,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         &last_good,
         &mut objects,
     );
-    let grow = keep_claims(&cluster, &mut objects, observed, &mut refusals);
+    let volume_expansions = keep_claim_templates(&cluster, &mut objects, observed, &mut refusals);
 
     if let Some(why) = &observed.unusable_tls_secret {
         refusals.push(RejectedSpecChange {
@@ -364,21 +385,28 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         });
     }
 
-    // Compare the running servers with the objects: some need new values, and some a restart.
-    let mut configure = dynamic_config::configure(&cluster, &mut objects, observed);
-    let roll = plan_rolling_restart(&cluster, &objects, observed);
-    assert_one_restart_per_group(&roll.restarts);
-    let fence_wait =
-        dynamic_config::hold_fences(&cluster, observed, &roll.restarts, &mut configure);
+    // Compare the running servers with the objects. Some need new values for dynamic keys, and some
+    // need a restart. A fence is held back if the broker cannot be spared yet.
+    let mut config_updates = dynamic_config::configure(&cluster, &mut objects, observed);
+    let rolling_restart = plan_rolling_restart(&cluster, &objects, observed);
+    assert_one_restart_per_group(&rolling_restart.restarts);
+    let fence_wait = dynamic_config::hold_fences(
+        &cluster,
+        observed,
+        &rolling_restart.restarts,
+        &mut config_updates,
+    );
 
-    // The guard makes the last change to the records, so they are written after it.
+    // The rollout guard notes which settings work, and rolls back those that fail. This is the last
+    // change to the records, so they can be written into the objects afterwards.
     if may_scale {
-        refusals.extend(guard.review(&cluster, observed, &objects, &roll));
+        refusals.extend(rollout_guard.review(&cluster, observed, &objects, &rolling_restart));
     }
-    let start_checks = guard.finish(&cluster, &roll, &mut objects);
+    let start_checks = rollout_guard.finish(&cluster, &rolling_restart, &mut objects);
     objects.write_records();
 
-    // A rebuild waits until all other changes have finished.
+    // Decide on requests to rebuild a broker with an empty volume. A rebuild waits until all other
+    // changes have finished.
     let ongoing_change = if resize.step.is_some() || !cluster.broker.staged.is_empty() {
         Some("the size of broker groups is changing")
     } else if failover_rollout.waiting.is_some() {
@@ -386,23 +414,28 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     } else if !scaling.is_converged() {
         Some("broker groups are being added or removed")
     } else {
-        (!grow.is_empty()).then_some("volumes are growing")
+        (!volume_expansions.is_empty()).then_some("volumes are growing")
     };
     let rebuilds = if may_act {
-        rebuild::decide(&cluster, observed, &roll, ongoing_change)
+        rebuild::decide(&cluster, observed, &rolling_restart, ongoing_change)
     } else {
         rebuild::ReplicaRebuildPlan::default()
     };
     refusals.extend(rebuilds.refusals);
 
-    // Refusals about claims come first, so that the commands in their messages survive when the
-    // status message is truncated.
+    // Protect from eviction the pods whose claims would be deleted if they stopped.
     let claim_refusals =
-        terminating_claims::protect(&cluster, observed, &roll.outdated, &mut objects);
+        terminating_claims::protect(&cluster, observed, &rolling_restart.outdated, &mut objects);
 
     let disruption = if may_act {
         let membership_step = resize.step.or(failover_rollout.step);
-        choose_disruption(&cluster, observed, &roll, membership_step, rebuilds.next)
+        choose_disruption(
+            &cluster,
+            observed,
+            &rolling_restart,
+            membership_step,
+            rebuilds.next,
+        )
     } else {
         None
     };
@@ -411,7 +444,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         (WaitReason::Migration, migration.waiting.clone()),
         (WaitReason::ClaimTerminating, postponed_stop),
         (WaitReason::Resize, resize.waiting),
-        (WaitReason::ImageCheck, images.waiting),
+        (WaitReason::ImageCheck, image_plan.waiting),
         (WaitReason::SendCheck, send_check::waiting(&cluster)),
         (WaitReason::Failover, failover_rollout.waiting),
         (WaitReason::StorageClass, pools.waiting),
@@ -419,26 +452,29 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         (WaitReason::Fence, fence_wait),
         (WaitReason::Secret, observed.unusable_tls_secret.clone()),
     ]);
-    waiting.merge(roll.waiting);
+    waiting.merge(rolling_restart.waiting);
 
     let plan = ReconcilePlan {
         disruption,
-        outdated: roll.outdated,
+        outdated: rolling_restart.outdated,
         waiting,
-        configure: if may_act { configure } else { Vec::new() },
-        grow,
+        config_updates: if may_act { config_updates } else { Vec::new() },
+        volume_expansions,
         claim_updates: if may_act { claim_updates } else { Vec::new() },
-        image_checks: [images.pods, start_checks].concat(),
+        image_checks: [image_plan.pods, start_checks].concat(),
         changes_record: may_act && objects.records != observed.records,
         cluster,
         objects,
+        // Refusals about claims come first, so that the commands in their messages survive when the
+        // status message is truncated.
         refusals: [claim_refusals, refusals].concat(),
         scaling,
         migration,
         update,
-        takes_update: observed.takes_update,
-        held,
+        may_apply_update: observed.may_apply_update,
+        is_on_hold,
     };
+
     if cfg!(debug_assertions) {
         assert_safe_stops(&plan, observed);
         retention::assert_drained(&plan, observed);
@@ -464,20 +500,22 @@ fn plan_group_sizes(
     }
 }
 
-/// Chooses the single disruptive step of a plan. The candidates are tried in order of priority.
+/// Chooses the single disruptive step of a plan, or `None` if no step is due. The candidates are
+/// tried in order of priority.
 fn choose_disruption(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
-    roll: &RollingRestartPlan,
+    rolling_restart: &RollingRestartPlan,
     membership_step: Option<PlannedMembershipStep>,
     rebuild: Option<PodRestart>,
 ) -> Option<DisruptivePlanStep> {
-    // A group may have no master until these restarts have happened.
+    // First come the restarts without which a group may have no master: those that turn failover on
+    // or off, and the one that completes a migration's takeover.
     let mode_restarts = failover::mode_restarts(cluster, observed);
     if !mode_restarts.is_empty() {
         return Some(DisruptivePlanStep::Restart(mode_restarts));
     }
-    if let Some(restart) = migration::promotion(cluster, observed, &roll.outdated) {
+    if let Some(restart) = migration::promotion(cluster, observed, &rolling_restart.outdated) {
         return Some(DisruptivePlanStep::Restart(vec![restart]));
     }
 
@@ -490,16 +528,19 @@ fn choose_disruption(
 
     // The next restart of a rolling restart may turn into a volume replacement, or may need a
     // switchover first.
-    if let Some(step) = pools::replacement(cluster, observed, &roll.restarts) {
+    if let Some(step) = pools::replacement(cluster, observed, &rolling_restart.restarts) {
         return Some(step);
     }
-    if let Some(step) = failover::switchover_before(cluster, observed, &roll.restarts) {
+    if let Some(step) = failover::switchover_before(cluster, observed, &rolling_restart.restarts) {
         return Some(DisruptivePlanStep::ChangeMembers(step));
     }
-    if !roll.restarts.is_empty() {
-        return Some(DisruptivePlanStep::Restart(roll.restarts.clone()));
+    if !rolling_restart.restarts.is_empty() {
+        return Some(DisruptivePlanStep::Restart(
+            rolling_restart.restarts.clone(),
+        ));
     }
 
+    // With nothing else to do, let the controller forget the groups that it no longer manages.
     failover::forget_unused(cluster, observed).map(DisruptivePlanStep::ChangeMembers)
 }
 
@@ -513,9 +554,11 @@ fn assert_one_restart_per_group(restarts: &[PodRestart]) {
     );
 }
 
-/// Asserts in debug builds that the pods which a plan stops take neither a needed volume nor a
-/// majority with them. Several modules choose pods to stop, and this catches one that forgets to
-/// ask the gate.
+/// Asserts in debug builds that no broker which the plan stops loses the only copy of some
+/// messages, or costs its dledger group the majority.
+///
+/// Several modules choose pods to stop. This check catches one that forgets to ask the `gate`
+/// module.
 fn assert_safe_stops(plan: &ReconcilePlan, observed: &ObservedCluster) {
     let (stops, is_rebuild) = match &plan.disruption {
         Some(DisruptivePlanStep::Rebuild(pod)) => (std::slice::from_ref(pod), true),
@@ -524,15 +567,23 @@ fn assert_safe_stops(plan: &ReconcilePlan, observed: &ObservedCluster) {
 
     for pod in stops.iter().filter_map(|stop| observed.pod(&stop.pod)) {
         let name = &pod.name;
+
+        // Only brokers are checked.
         let Some((group_number, ordinal)) = names::group_of(name).zip(names::ordinal_of(name))
         else {
             continue;
         };
+
+        // A broker without a usable volume is not running, and may be rebuilt without further
+        // checks.
         let has_no_volume = pod.is_stranded() || observed.has_unbound_claim(name);
         if is_rebuild && has_no_volume {
             continue;
         }
 
+        // The volume is lost in a rebuild, or if its claim is being deleted and only this pod keeps
+        // it alive. Its messages must then also exist on all other brokers of the group, or on the
+        // old master of a migration.
         let group = ObservedBrokerGroup::observe(&plan.cluster, observed, group_number);
         let peers = Vec::from_iter(group.brokers.iter().filter(|b| b.ordinal != ordinal));
         let are_peers_in_sync = !peers.is_empty() && peers.iter().all(|b| b.in_sync == Some(true));
@@ -540,8 +591,10 @@ fn assert_safe_stops(plan: &ReconcilePlan, observed: &ObservedCluster) {
         let loses_volume = is_rebuild || observed.claim_holder(name).is_some();
         debug_assert!(has_copies || !loses_volume, "{name} loses a needed volume");
 
+        // Unless the user forces the restart, a dledger group must keep its majority. A group that
+        // has already lost it must not lose another active voter.
         let is_forced = pod.restart == Some(PodRestartUrgency::Now);
-        if !is_forced && let Some(raft) = &group.elected {
+        if !is_forced && let Some(raft) = &group.raft {
             let (remaining, quorum) = raft.quorum_without(&names::member_id(ordinal));
             let keeps_majority = remaining >= quorum.min(raft.active.len());
             debug_assert!(keeps_majority, "the majority needs {name}");
@@ -555,6 +608,7 @@ fn reject_dledger_switch(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> Option<RejectedSpecChange> {
+    // The name of the replication port shows whether an existing StatefulSet runs dledger.
     let desired_port = replication_port(cluster.mode).0;
     let conflicting_set = observed
         .stateful_sets
@@ -606,11 +660,12 @@ fn reject_unknown_fence(cluster: &ValidatedClusterSpec) -> Option<RejectedSpecCh
     })
 }
 
-/// Keeps the claim templates of existing StatefulSets, because the templates are immutable.
+/// Gives each existing StatefulSet in `objects` its current claim templates back, because
+/// Kubernetes does not allow changing them.
 ///
-/// Returns the StatefulSets for which the spec asks for larger volumes or another storage class.
-/// A request for smaller volumes is added to `refusals`.
-fn keep_claims(
+/// Returns the StatefulSets for which the spec asks for larger volumes or another storage class, so
+/// that these changes can be made separately. A request for smaller volumes is added to `refusals`.
+fn keep_claim_templates(
     cluster: &ValidatedClusterSpec,
     objects: &mut DesiredKubeObjects,
     observed: &ObservedCluster,
@@ -623,15 +678,17 @@ fn keep_claims(
             continue;
         };
 
-        // A claim can grow only when it is bound.
+        // Find the smallest volume that could be expanded. That excludes claims that are not bound
+        // yet, and volumes that are going to be replaced.
         let smallest_claim_size = observed
             .claims_of(&name)
             .filter(|(pod, claim)| !replaced.contains(*pod) && claim.volume.is_some())
             .map(|(_, claim)| &claim.size)
             .min_by_key(|size| size_bytes(size));
         let Some(live_set) = observed.stateful_set(&name) else {
-            // The new StatefulSet starts with the size of its retained volumes. They then grow like
-            // any others, and the status shows their real size.
+            // The StatefulSet is about to be created. If volumes were retained from an earlier one,
+            // it starts with their size. They then grow like any others, and the status shows their
+            // real size.
             limit_claim_sizes(set, smallest_claim_size);
             continue;
         };
@@ -644,6 +701,8 @@ fn keep_claims(
         let Some(spec) = &mut set.spec else { continue };
         let desired_claims = spec.volume_claim_templates.take().unwrap_or_default();
 
+        // Compare the requested size with the existing template. A volume can be smaller than its
+        // template, so growth is measured against the smallest volume.
         if let (Some(to), Some(from)) = (claim_size(&desired_claims), claim_size(&live_claims)) {
             let actual_size =
                 smaller_size(Some(from.clone()), smallest_claim_size).unwrap_or_default();
@@ -673,6 +732,8 @@ fn keep_claims(
             }
         }
 
+        // In every case, apply the existing templates, without the status that Kubernetes has
+        // added.
         for claim in &mut live_claims {
             claim.status = None;
         }
@@ -757,39 +818,44 @@ pub struct UnhealthyPod {
     pub why: String,
 }
 
-/// What an unhealthy pod can still do. This decides whether a rolling restart may begin with it.
+/// Whether an unhealthy pod still serves clients. This decides whether a rolling restart may begin
+/// with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PodAvailability {
     /// The pod does not exist, or it is stopping.
-    Away,
-    /// The pod is not ready, or clients cannot reach it, so it accepts no messages.
-    Nothing,
-    /// The pod follows its master but lags behind, so nothing depends on it.
-    Behind,
-    /// The pod is ready, so it may serve clients, but it does not respond to the operator or is not
-    /// registered.
+    Absent,
+    /// The pod serves no clients, because it is failing, is not ready, or advertises a wrong
+    /// address. A restart cannot make things worse.
+    NotServing,
+    /// The broker is not in sync with its master, or may not vote yet. Its group does not depend on
+    /// it.
+    Lagging,
+    /// The pod is ready, so it may be serving clients, but the operator cannot confirm that. For
+    /// example, it does not respond or is not registered.
     Unknown,
 }
 
 impl PodAvailability {
-    /// Returns the error for a pod that has this availability for the reason `why`.
-    fn because<T>(self, why: impl Into<String>) -> Result<T, UnhealthyPod> {
-        Err(UnhealthyPod {
+    /// Describes a pod that has this availability for the reason `why`.
+    fn because(self, why: String) -> UnhealthyPod {
+        UnhealthyPod {
             availability: self,
-            why: why.into(),
-        })
+            why,
+        }
     }
 }
 
-/// Checks that a pod exists and is healthy. If `group` is given, a broker must also be in sync with
-/// that group.
+/// Checks that a pod exists, is ready and responds to the operator. A broker must also be
+/// registered under its current address, and be in sync with `group` if that is given.
+///
+/// The error describes the first problem found, and says whether the pod may still serve clients.
 pub fn check_healthy(
     observed: &ObservedCluster,
     desired: &DesiredPod,
     group: Option<&ObservedBrokerGroup>,
 ) -> Result<(), UnhealthyPod> {
     let name = &desired.pod;
-    let event = observed.events.get(name);
+    let last_event = observed.events.get(name);
     let with_detail = |sentence: String, detail: Option<&String>| match detail {
         Some(detail) => format!("{sentence}: {detail}"),
         None => sentence,
@@ -797,42 +863,56 @@ pub fn check_healthy(
 
     // First check what Kubernetes reports about the pod.
     let Some(pod) = observed.pod(name) else {
-        return PodAvailability::Away
-            .because(with_detail(format!("{name} is being created"), event));
+        let why = with_detail(format!("{name} is being created"), last_event);
+        return Err(PodAvailability::Absent.because(why));
     };
     if pod.terminating {
-        let sentence = format!("{name} is being replaced");
-        return PodAvailability::Away.because(with_detail(sentence, pod.trouble.as_ref()));
-    }
-    if let Some(trouble) = &pod.trouble {
-        return PodAvailability::Nothing.because(with_detail(format!("{name}: {trouble}"), event));
-    }
-    if !pod.ready {
-        let not_ready = pod.server.as_ref().and_then(|s| s.not_ready.as_ref());
-        return PodAvailability::Nothing.because(with_detail(
-            format!("{name} is not ready"),
-            not_ready.or(event),
-        ));
+        let why = with_detail(
+            format!("{name} is being replaced"),
+            pod.failure_reason.as_ref(),
+        );
+        return Err(PodAvailability::Absent.because(why));
     }
 
-    // Then check what the server reports about itself.
-    let Some(server) = &pod.server else {
-        return PodAvailability::Unknown
-            .because(format!("{name} is ready but does not answer the operator"));
-    };
-    if let Some(stale_ip) = stale_address(observed, pod) {
-        return PodAvailability::Nothing.because(format!(
-            "{name} gives clients the address {stale_ip}, which its Service no longer has"
-        ));
+    // The pod cannot run, for example because its image is missing or a container crashes.
+    if let Some(failure) = &pod.failure_reason {
+        let why = with_detail(format!("{name}: {failure}"), last_event);
+        return Err(PodAvailability::NotServing.because(why));
     }
+
+    // The server's own explanation for not being ready is more precise than an event.
+    if !pod.ready {
+        let server_reason = pod.server.as_ref().and_then(|s| s.not_ready.as_ref());
+        let why = with_detail(format!("{name} is not ready"), server_reason.or(last_event));
+        return Err(PodAvailability::NotServing.because(why));
+    }
+
+    // The pod is ready, so check what its server reports. Without a report, the operator cannot
+    // tell whether it serves clients.
+    let Some(server) = &pod.server else {
+        let why = format!("{name} is ready but does not answer the operator");
+        return Err(PodAvailability::Unknown.because(why));
+    };
+
+    // No client can reach a broker that advertises a stale address.
+    if let Some(stale_ip) = stale_address(observed, pod) {
+        let why =
+            format!("{name} gives clients the address {stale_ip}, which its Service no longer has");
+        return Err(PodAvailability::NotServing.because(why));
+    }
+
+    // A broker that is missing from some name servers may still have clients.
     if desired.component == ClusterComponent::Broker && !server.registered {
-        return PodAvailability::Unknown.because(if observed.broker_ips.contains_key(name) {
+        let has_service_ip = observed.broker_ips.contains_key(name);
+        let why = if has_service_ip {
             format!("{name} is not registered with every name server yet")
         } else {
             format!("{name} is not registered: its Service has no ClusterIP")
-        });
+        };
+        return Err(PodAvailability::Unknown.because(why));
     }
 
+    // Finally check replication, which only a group of several brokers has.
     match group {
         Some(group) if group.brokers.len() > 1 => {
             check_in_sync(desired, &server.replication, group)
@@ -847,11 +927,15 @@ fn stale_address<'a>(observed: &ObservedCluster, pod: &'a ObservedPod) -> Option
     if !pod.ready {
         return None;
     }
+
+    // The name servers list the IPs of a whole group. If this broker's Service IP is among them,
+    // the broker is registered correctly.
     let registered_ips = &pod.server.as_ref()?.group_ips;
     if registered_ips.contains(observed.broker_ips.get(&pod.name)?) {
         return None;
     }
 
+    // Otherwise, a listed IP that belongs to no broker's Service must be the stale one.
     registered_ips.iter().find(|ip| {
         observed
             .broker_ips
@@ -860,7 +944,8 @@ fn stale_address<'a>(observed: &ObservedCluster, pod: &'a ObservedPod) -> Option
     })
 }
 
-/// Checks that a broker of a replicated group has a role, follows its master and has caught up.
+/// Checks that a broker of a replicated group has a role, follows its master and has caught up. A
+/// member of a dledger group must also be a voter.
 fn check_in_sync(
     desired: &DesiredPod,
     replication: &ReplicationStatus,
@@ -870,47 +955,59 @@ fn check_in_sync(
     let Some(broker) = group.broker(desired.ordinal) else {
         return Ok(());
     };
+
+    // A broker has no role if its group has elected nobody, or if the broker does not report one.
+    // Failover elects a "master", and dledger a "leader".
     let Some(role) = broker.role else {
-        return PodAvailability::Unknown.because(match (&group.master, &group.failover) {
+        let why = match (&group.master, &group.failover) {
             (None, Some(_)) => format!("{} has no master", group.name),
-            (None, None) if group.elected.is_none() => format!("{} has no leader", group.name),
+            (None, None) if group.raft.is_none() => format!("{} has no leader", group.name),
             _ => format!("{name} does not report its state in {}", group.name),
-        });
+        };
+        return Err(PodAvailability::Unknown.because(why));
     };
 
-    // The broker's own report must match its role in the group.
+    // With fixed roles, a master must send a master's report, and a slave a slave's. With dledger
+    // (`Member`) or failover, both roles send the same kind of report.
     match (role, replication) {
         (_, ReplicationStatus::Member(_) | ReplicationStatus::Failover(_))
         | (BrokerStatusRole::Master, ReplicationStatus::Master { .. })
         | (BrokerStatusRole::Slave, ReplicationStatus::Slave { .. }) => {}
         (BrokerStatusRole::Master, _) => {
-            return PodAvailability::Unknown
-                .because(format!("{name} does not report the state of its slaves"));
+            let why = format!("{name} does not report the state of its slaves");
+            return Err(PodAvailability::Unknown.because(why));
         }
         (BrokerStatusRole::Slave, _) => {
-            return PodAvailability::Unknown
-                .because(format!("{name} does not report the end of its log"));
+            let why = format!("{name} does not report the end of its log");
+            return Err(PodAvailability::Unknown.because(why));
         }
     }
 
+    // A new member of a dledger group becomes a voter only after it has caught up.
     if broker.voter == Some(false) {
-        return PodAvailability::Behind
-            .because(format!("{name} does not vote in {} yet", group.name));
+        let why = format!("{name} does not vote in {} yet", group.name);
+        return Err(PodAvailability::Lagging.because(why));
     }
-    match (broker.in_sync, broker.lag_bytes) {
-        (Some(false), Some(lag)) if lag > MAX_LAG_BYTES => {
-            PodAvailability::Behind.because(format!("{name} has not caught up"))
-        }
-        (Some(false), _) => PodAvailability::Behind.because(format!(
-            "{name} does not follow {}",
-            group.master.as_deref().unwrap_or("its master")
-        )),
-        _ => Ok(()),
+
+    // `in_sync` is `None` if no master responds, which is not a fault of this broker.
+    if broker.in_sync == Some(false) {
+        let is_far_behind = broker.lag_bytes.is_some_and(|lag| lag > MAX_LAG_BYTES);
+        let why = if is_far_behind {
+            format!("{name} has not caught up")
+        } else {
+            format!(
+                "{name} does not follow {}",
+                group.master.as_deref().unwrap_or("its master")
+            )
+        };
+        return Err(PodAvailability::Lagging.because(why));
     }
+
+    Ok(())
 }
 
-/// Returns the reason why a pod needs a restart to get the planned settings, or `None` if it has
-/// them.
+/// Returns the reason why a pod needs a restart to get the planned settings, or `None` if it is not
+/// known to need one. `revision` is the revision that its StatefulSet's pods should have.
 fn outdated(objects: &DesiredKubeObjects, pod: &ObservedPod, revision: &str) -> Option<String> {
     if pod.revision.as_deref() != Some(revision) {
         return Some("its image or pod settings changed".to_owned());

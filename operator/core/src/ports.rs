@@ -33,9 +33,9 @@ pub fn container_ports(position: i32) -> BrokerPorts {
     BrokerPorts::starting_at(FIRST_CONTAINER_PORT + position * PORTS_PER_BROKER)
 }
 
-/// The ports that clients use for a broker. They follow `firstPort`, which belongs to the name
-/// servers, and depend only on the broker's group and ordinal, so they stay the same when a cluster
-/// grows.
+/// The ports that clients use for a broker. They come after `firstPort`, which belongs to the name
+/// servers. They depend only on the broker's group and ordinal, so they stay the same when a
+/// cluster grows.
 ///
 /// Returns `None` without `firstPort`, or if `portsPerGroup` has no room for this broker.
 pub fn numbered_ports(listener: &ListenerSpec, group: i32, ordinal: i32) -> Option<BrokerPorts> {

@@ -36,7 +36,7 @@ pub type TopicPlacements = BTreeMap<String, BTreeSet<String>>;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StatefulSetRecord {
-    /// The number of pods, also while the cluster hibernates.
+    /// The number of pods. Hibernation does not set it to 0.
     pub(crate) replicas: i32,
     pub(crate) applied: AppliedPodSettings,
     /// The fingerprint of the settings that the pods would get, while an operator update is
@@ -50,7 +50,7 @@ pub struct StatefulSetRecord {
     /// its default.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) dynamic_keys: BTreeSet<String>,
-    /// Why the broker group takes no new messages.
+    /// Why the broker group accepts no new messages; `None` if it is open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) close_reason: Option<BrokerGroupCloseReason>,
     /// The broker group was created open and without volumes, and none of its pods has been ready
@@ -87,8 +87,10 @@ fn annotation(meta: &ObjectMeta) -> Option<&String> {
 }
 
 impl StatefulSetRecord {
-    /// Reads the records in these objects, and skips those that cannot be parsed. If several
-    /// objects have the same name, the first one wins, so StatefulSets must come before ConfigMaps.
+    /// Reads the records in these objects, and skips those that cannot be parsed.
+    ///
+    /// If several objects have the same name, the first record wins, so StatefulSets must come
+    /// before ConfigMaps. Later records only add their dynamic keys.
     pub fn read_all<'a>(objects: impl IntoIterator<Item = &'a ObjectMeta>) -> StatefulSetRecords {
         let mut records = StatefulSetRecords::new();
         let mut parsed_copies = BTreeSet::new();
@@ -104,7 +106,8 @@ impl StatefulSetRecord {
                 Entry::Vacant(entry) => {
                     entry.insert(record);
                 }
-                // A broker may have started with files that are newer than the first record.
+                // The ConfigMap's copy may be newer than the StatefulSet's record, and a broker may
+                // have started with its files. So the dynamic keys of both may be in effect.
                 Entry::Occupied(first) => first.into_mut().dynamic_keys.extend(record.dynamic_keys),
             }
         }
@@ -123,8 +126,8 @@ impl StatefulSetRecord {
     }
 }
 
-/// The part of a broker group's record that outlives the cluster. A claim gets it when its group
-/// has run and its own pod has started.
+/// The part of a broker group's record that outlives the cluster. It is stored on a claim once the
+/// group has run and the claim's pod has started.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ClaimRecord {
@@ -159,7 +162,7 @@ impl ClaimRecord {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct AppliedPodSettings {
     pub(crate) operator_version: String,
-    /// The fingerprint of what the spec asks for these pods; see [`crate::spec_hash`].
+    /// The fingerprint of the spec fields that affect these pods; see [`crate::spec_hash`].
     pub(crate) spec_hash: String,
     /// The settings of the pods' pool, which the spec hash does not cover.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -244,14 +247,15 @@ impl AppliedPodSettings {
 
     /// Returns these settings with the operator's own containers set to the images of `other`.
     ///
-    /// If `other` has no tool containers, they are left out, unless a broker would then start
-    /// without its restore.
+    /// If `other` has no backup or restore containers, the result has none either. The exception is
+    /// a pod with a restore container, which keeps them, because its broker must not start without
+    /// the restore.
     pub(crate) fn with_images_of(mut self, other: &AppliedVersion) -> Self {
         self.operator_version.clone_from(&other.operator_version);
 
-        // If the spec hashes are equal, the new images belong to an operator update, which waits
-        // for its turn. Otherwise the result is a mixture that matches no spec, so it has no spec
-        // hash.
+        // If the spec hashes are equal, only an operator update has brought the images that are
+        // replaced here, so the result still matches its spec. Otherwise the result mixes the
+        // settings of one spec with the images of another, so it gets no spec hash.
         if self.spec_hash != other.spec_hash {
             self.spec_hash.clear();
         }
@@ -261,21 +265,22 @@ impl AppliedPodSettings {
             server.image.clone_from(&other.image);
         }
 
-        let old_tools_image = self.tools_image.clone();
+        // Give the backup and restore containers the tools image of `other`, or remove them.
+        let replaced_tools_image = self.tools_image.clone();
         self.tools_image.clone_from(&other.tools_image);
-        let is_old_tool = |container: &Container| is_tool(container, &old_tools_image);
-        let restores = pod
+        let is_tool_container = |container: &Container| is_tool(container, &replaced_tools_image);
+        let has_restore_container = pod
             .init_containers
             .iter()
             .flatten()
-            .any(|container| is_old_tool(container) && container.name == RESTORE);
-        let keeps_tools = restores || other.has_tools;
+            .any(|container| is_tool_container(container) && container.name == RESTORE);
+        let keeps_tools = has_restore_container || other.has_tools;
 
         for containers in std::iter::once(&mut pod.containers).chain(&mut pod.init_containers) {
-            containers.retain(|container| keeps_tools || !is_old_tool(container));
+            containers.retain(|container| keeps_tools || !is_tool_container(container));
             for container in containers
                 .iter_mut()
-                .filter(|container| is_old_tool(container))
+                .filter(|container| is_tool_container(container))
             {
                 container.image = Some(other.tools_image.clone());
             }
@@ -307,8 +312,8 @@ pub(crate) struct MasterAbsence {
     /// The uid of the StatefulSet. A copy that was restored from a backup has another uid, which
     /// invalidates this record.
     pub(crate) stateful_set_uid: String,
-    /// The cluster's generation. It invalidates a record from before a pause, during which the
-    /// master may have been back.
+    /// The cluster's generation. A pause changes the generation and so invalidates this record,
+    /// because the master may have been back unnoticed during the pause.
     pub(crate) generation: Option<i64>,
 }
 
@@ -321,7 +326,7 @@ pub(crate) struct RolloutRecord {
     /// Groups that have passed a send check in this rolling restart, with the fingerprint of the
     /// spec at that time.
     pub(crate) passed: BTreeMap<i32, String>,
-    /// The scope of a rollback that has ended because its cause seemed to be gone.
+    /// The [`Rollback::scope`] of a rollback that has ended because its cause seemed to be gone.
     pub(crate) retried_scope: Option<String>,
 }
 
@@ -346,9 +351,10 @@ pub(crate) struct ComponentRolloutRecord {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Rollback {
-    /// A fingerprint of the object and its generation.
+    /// A fingerprint of the RocketCluster and its generation, to which this rollback applies.
     pub(crate) scope: String,
-    /// A fingerprint of the servers' images. Within a scope, only another operator changes them.
+    /// A fingerprint of the servers' images. Within a scope, only another version of the operator
+    /// changes them.
     pub(crate) images: String,
     /// The uid of the pod that failed.
     pub(crate) uid: Option<String>,
@@ -382,8 +388,8 @@ pub(crate) struct RevertiblePool {
     pub(crate) name: String,
     pub(crate) groups: BTreeSet<i32>,
     pub(crate) settings: PoolPodSettings,
-    /// The pool's storage class. It is not reverted: the settings are known to work only with
-    /// volumes of this class.
+    /// The pool's storage class. A rollback does not revert it. It is recorded because `settings`
+    /// are known to work only with volumes of this class.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) storage_class_name: Option<String>,
 }

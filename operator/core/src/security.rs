@@ -55,8 +55,8 @@ pub fn user(name: &str, random: [u8; RANDOM_BYTES]) -> SecretData {
         .into()
 }
 
-/// The keys of a user's Secret that say where the cluster is. `type`, `provider`, `host` and `port`
-/// are those of the Service Binding Specification for Kubernetes 1.1.
+/// The entries of a user's Secret that say where the cluster is. The keys `type`, `provider`,
+/// `host` and `port` come from the Service Binding Specification for Kubernetes 1.1.
 pub fn binding(status: Option<&RocketClusterStatus>) -> SecretData {
     let name_server = status.and_then(|status| Some(&*status.name_servers.as_ref()?.address));
     let grpc = status.and_then(|status| Some(&*status.grpc.as_ref()?.address));
@@ -102,6 +102,7 @@ pub fn broker_secret_data(brokers_user: &SecretData, admin: &SecretData) -> Secr
     });
     data.insert(INITIAL_USER.to_owned(), initial_user.to_string());
 
+    // The controller's account is derived from the brokers' user.
     let brokers = (
         value(brokers_user, USERNAME).to_owned(),
         value(brokers_user, PASSWORD).to_owned(),
@@ -157,7 +158,8 @@ pub fn check_user_named(username: &str, data: &SecretData) -> Result<(), Invalid
 
 /// Checks that a Secret has a certificate, a key and a CA that servers can use.
 pub fn check_certificate(data: &SecretData) -> Result<(), InvalidSecret> {
-    // Reject a damaged PEM header here, because the TLS library's error would quote the whole line.
+    // A PEM header is damaged if anything but `-----` follows its label. Reject it here, because
+    // the TLS library's error would quote the whole line, which may contain the key.
     let is_damaged = |line: &str| {
         let label = line.strip_prefix("-----BEGIN ");
         label.is_some_and(|label| {
@@ -260,6 +262,8 @@ pub fn issue_certificate(
     let mut parameters = parameters(&servers, hosts, now, CERTIFICATE_DAYS)?;
     parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
 
+    // Record the listener hosts in the Secret, so that `covers_listeners` can tell when the
+    // certificate must be issued again.
     let mut secret = sign(name, parameters, authority, now)?;
     secret.insert(
         LISTENER_HOSTS.to_owned(),
@@ -306,7 +310,7 @@ fn sign(
 ) -> Result<SecretData, rcgen::Error> {
     let issuer = Issuer::new(
         ca_parameters(cluster, now)?,
-        // The parser's error would quote the key.
+        // Discard the parser's error, because it would quote the private key.
         KeyPair::from_pem(value(ca, PRIVATE_KEY))
             .map_err(|_| rcgen::Error::CouldNotParseKeyPair)?,
     );

@@ -1,4 +1,4 @@
-//! Fingerprints of what a spec asks for its pods.
+//! Fingerprints of the settings that a spec gives its pods.
 //!
 //! The operator must distinguish a spec change, which it applies at once, from a change that came
 //! with a new version of the operator, which waits for the cluster's turn. So a fingerprint must be
@@ -58,7 +58,8 @@ impl SpecHash {
             updates: _,
         } = spec;
 
-        // The other fields of a listener change only Services and addresses.
+        // Hash only the fields of a listener that affect pods. Its other fields change only
+        // Services and addresses.
         let listeners = BTreeMap::from_iter(listeners.iter().map(|listener| {
             let on_node = listener.r#type == ListenerType::HostPort;
             let fields = json!({"name": listener.name, "hostPort": on_node, "tls": listener.tls});
@@ -67,10 +68,12 @@ impl SpecHash {
 
         let BootstrapSpec {
             restore,
-            // Each group records its own stage.
+            // Not hashed, because each group records its own migration stage.
             migration: _,
         } = bootstrap.clone().unwrap_or_default();
 
+        // Only `overrides` covers the pools, because each group records the settings of its own
+        // pool.
         let pools = BTreeMap::from_iter(broker.pools.iter().map(|pool| {
             (
                 format!("[{}]", pool.name),
@@ -83,8 +86,9 @@ impl SpecHash {
         let SecuritySpec {
             authentication,
             tls,
+            // Hashed below, through `brokers_password()`.
             brokers_password_renewal: _,
-            // Servers read new certificates while they run.
+            // Not hashed, because servers read new certificates without a restart.
             ca_renewal: _,
         } = &security;
         let security_settings = json!({
@@ -109,6 +113,7 @@ impl SpecHash {
     }
 }
 
+/// The fields of `spec.nameServer` whose change restarts the name servers.
 fn name_server_fields(spec: &NameServerSpec) -> Value {
     let NameServerSpec {
         config,
@@ -121,6 +126,8 @@ fn name_server_fields(spec: &NameServerSpec) -> Value {
     json!({"config": config, "resources": resources, "pod": pod})
 }
 
+/// The settings whose change restarts the brokers. Dynamic keys are left out, because running
+/// brokers accept them.
 fn broker_fields(spec: &BrokerSpec, restore: Option<&RestoreSpec>) -> Value {
     let BrokerSpec {
         config,

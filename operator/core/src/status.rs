@@ -158,7 +158,8 @@ pub fn without_lag(reason: String) -> String {
     }
 }
 
-/// Builds the status of a cluster after its plan was carried out.
+/// Builds the status of a cluster after its plan was carried out. Transition times and the start
+/// times of waits are taken over from the `previous` status.
 pub fn status(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
@@ -201,10 +202,10 @@ pub fn status(
     .verdict();
     waiting.extend(console_wait);
 
-    // `Degraded`. A planned restart takes the one member that a group can spare, so no quorum is
-    // reported as at risk meanwhile.
-    let quorum_groups: &[ObservedBrokerGroup] = if in_rolling_restart { &[] } else { &groups };
-    let mut degraded = degraded_condition(plan, observed, &desired, quorum_groups, &waiting, now);
+    // `Degraded`. In a rolling restart, each group is expected to be one member short for a while,
+    // so no quorum is checked then.
+    let groups_to_check: &[ObservedBrokerGroup] = if in_rolling_restart { &[] } else { &groups };
+    let mut degraded = degraded_condition(plan, observed, &desired, groups_to_check, &waiting, now);
     let restore_drill = backups::restore_drill(cluster, observed, previous);
     let cluster_problems = [
         scale_in_problem,
@@ -221,16 +222,25 @@ pub fn status(
         degraded.add_cause(reason, message);
     }
 
+    // The broker rows, and the state of a restore, which depends on which brokers are ready.
     let rows = broker_rows(plan, observed, &desired, &groups, &unhealthy);
-    let restored = backups::has_begun(cluster, &rows, previous);
+    let restored = backups::has_started_from_backup(cluster, &rows, previous);
     let restored_at = backups::restored_at(cluster, observed, restored, previous, now);
 
+    // The remaining conditions.
     let available = availability::available_condition(plan, observed, &desired, &groups);
-    let pending = update_pending(plan, previous);
-    let mut updates = vec![verdict.ready, available, progressing, degraded, pending];
-    updates.extend(verdict.why_not);
+    let update_pending_condition = update_pending(plan, previous);
+    let mut updates = vec![
+        verdict.ready,
+        available,
+        progressing,
+        degraded,
+        update_pending_condition,
+    ];
+    updates.extend(verdict.stalled_or_reconciling);
     updates.extend(security_warning(cluster, restored_at.as_ref(), now));
 
+    // The totals. `brokerVolumeSize` covers only groups whose pool has no volume size of its own.
     let generation = cluster.generation;
     let count_brokers =
         |predicate: fn(&&BrokerStatus) -> bool| count(rows.iter().filter(predicate).count());
@@ -332,8 +342,8 @@ fn security_warning(
     warning.status.then_some(warning)
 }
 
-/// A label selector for one pod of each group that `spec.broker.groups` counts. A
-/// HorizontalPodAutoscaler takes the number of selected pods as the current scale.
+/// A label selector that matches one pod of each group that `spec.broker.groups` counts. A
+/// HorizontalPodAutoscaler uses the number of matching pods as the current scale.
 fn scale_selector(cluster: &ValidatedClusterSpec) -> String {
     let component = ClusterComponent::Broker.as_str();
     let mut selector = format!(
@@ -348,12 +358,14 @@ fn scale_selector(cluster: &ValidatedClusterSpec) -> String {
 }
 
 /// The value of `status.groups`: the number of groups in the pool that `spec.broker.groups` counts,
-/// up to the last group that has opened. If the spec omits that field, these groups are kept.
+/// up to the last group that has opened. If the spec omits `spec.broker.groups`, at least this many
+/// groups are kept.
 fn scaled_groups(cluster: &ValidatedClusterSpec) -> Option<i32> {
     let broker = &cluster.broker;
     let desired = broker.scaled_groups.as_ref()?;
 
-    // The pool's groups have consecutive numbers. They include those that are yet to be removed.
+    // The pool's groups have consecutive numbers, so stop at the first gap. Surplus groups, which
+    // the spec no longer has, belong to the pool until they are removed.
     let pool_groups = broker
         .groups
         .range(desired.start..)
@@ -391,7 +403,7 @@ fn progressing_condition(
         return idle(HIBERNATED, message);
     }
 
-    // This reconcile takes a disruptive step.
+    // This reconcile takes a disruptive step: a rebuild, a restart or a membership change.
     if let Some(DisruptivePlanStep::Rebuild(rebuild)) = &plan.disruption {
         let message = format!("restarting {}: {}", rebuild.pod, rebuild.why);
         return busy(ROLLING, &message);
@@ -400,6 +412,7 @@ fn progressing_condition(
         return busy(ROLLING, &message);
     }
     if let Some(step) = plan.member_step() {
+        // A rolling restart promotes another member before it restarts a master.
         let is_part_of_restart =
             in_rolling_restart && matches!(step.change, PlannedMembershipChange::Promote { .. });
         let reason = if is_part_of_restart {
@@ -430,6 +443,7 @@ fn progressing_condition(
         return busy(reason, message);
     }
 
+    // No step is pending, but a group that is being removed may still be draining.
     match scale_in {
         Some(row) => busy(scale_in::SCALING_IN, &row.message),
         None => idle("UpToDate", "everything runs as requested"),
@@ -456,18 +470,20 @@ fn restart_message(plan: &ReconcilePlan) -> Option<String> {
     ))
 }
 
+/// The value of `status.nameServers`: their addresses, and the readiness of each pod.
 fn name_servers_status(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> NameServersStatus {
     let client_host = names::service_host(&names::name_server(&cluster.name), &cluster.namespace);
-    let node_list: Vec<String> = (0..cluster.name_server.replicas)
+    let pod_addresses: Vec<String> = (0..cluster.name_server.replicas)
         .map(|ordinal| {
             let host = names::name_server_pod_host(&cluster.name, &cluster.namespace, ordinal);
             format!("{host}:{NAME_SERVER_PORT}")
         })
         .collect();
 
+    // `desired_pods` lists the highest ordinal first, and the status the lowest.
     let pods: Vec<NameServerPodStatus> = desired_pods(cluster)
         .into_iter()
         .rev()
@@ -488,7 +504,7 @@ fn name_servers_status(
             .as_ref()
             .map(|ip| host_port(ip, NAME_SERVER_PORT)),
         http_address: Some(format!("http://{client_host}:{NAME_SERVER_PORT}")),
-        nodes: Some(node_list.join(";")),
+        nodes: Some(pod_addresses.join(";")),
         pods,
     }
 }
@@ -559,14 +575,17 @@ fn elapsed_seconds(wait: &ClusterWaitStatus, now: &Time) -> i64 {
     now.0.as_second() - wait.since.0.as_second()
 }
 
-/// The condition `UpdatePending`: whether the pods still lack the settings of this operator version.
+/// The condition `UpdatePending`: whether the pods still lack the settings of this operator
+/// version.
 fn update_pending(plan: &ReconcilePlan, previous: Option<&RocketClusterStatus>) -> ConditionUpdate {
     let version = &plan.cluster.operator_version;
+
+    // The update is held back.
     if let Some(update) = &plan.update {
         let from = update.from.as_deref().unwrap_or("an earlier version");
-        let (reason, why) = match &update.waits {
+        let (reason, why) = match &update.blocker {
             _ if plan.cluster.paused => (PAUSED, "spec.paused is true"),
-            Some(waits) => (waits.reason, waits.message.as_str()),
+            Some(blocker) => (blocker.reason, blocker.message.as_str()),
             None => (WAITS_FOR_TURN, "other clusters come first"),
         };
         let message = format!(
@@ -575,16 +594,19 @@ fn update_pending(plan: &ReconcilePlan, previous: Option<&RocketClusterStatus>) 
         return ConditionUpdate::new(UPDATE_PENDING, true, reason, message);
     }
 
+    // The update has begun, in this reconcile or an earlier one. It lasts until the cluster has
+    // converged.
     let mut previous_conditions = previous.iter().flat_map(|status| &status.conditions);
     let was_updating =
         previous_conditions.any(|c| c.type_ == UPDATE_PENDING && c.reason == UPDATING);
-    // An update that was rolled back stays unfinished, so that it does not reach the next cluster.
+    // An update that was rolled back stays unfinished, so that the next cluster in the queue does
+    // not get it.
     let is_rolled_back = plan
         .refusals
         .iter()
         .any(|refusal| refusal.reason == RefusalReason::RolledBack);
     let is_done = plan.is_converged() && !is_rolled_back;
-    if (plan.takes_update || was_updating) && !is_done {
+    if (plan.may_apply_update || was_updating) && !is_done {
         return updating(version);
     }
 
@@ -705,14 +727,17 @@ pub struct ReconcileFailure<'a> {
     pub reason: &'a str,
     pub message: &'a str,
     /// Whether every retry will fail as well, until the user does something.
-    pub only_user: bool,
+    pub needs_user_action: bool,
 }
 
-/// A status in which `Ready` and `Degraded` say which step failed. `observed` is the result of
-/// [`status`], if the reconcile got that far.
+/// The status after a failed reconcile step: `Ready` and `Degraded` name the failure, and either
+/// `Stalled` or `Reconciling` is true.
+///
+/// `current` is the result of [`status`], if the reconcile got that far. Otherwise the `previous`
+/// status is the base, with `Available` set to `Unknown`.
 pub fn failed(
     operator_version: &str,
-    observed: Option<RocketClusterStatus>,
+    current: Option<RocketClusterStatus>,
     generation: Option<i64>,
     failure: &ReconcileFailure<'_>,
     previous: Option<&RocketClusterStatus>,
@@ -721,16 +746,20 @@ pub fn failed(
     let ReconcileFailure {
         reason,
         message,
-        only_user,
+        needs_user_action,
     } = *failure;
-    let stalled_by_plan = find(observed.as_ref(), STALLED)
+
+    let stalled_by_plan = find(current.as_ref(), STALLED)
         .map(|stalled| ConditionUpdate::new(STALLED, true, &stalled.reason, &stalled.message));
-    let mut status = observed.unwrap_or_else(|| {
+    let mut status = current.unwrap_or_else(|| {
         let last = previous.cloned().unwrap_or_default();
         with_unknown_availability(last, generation, previous, now)
     });
 
-    let why_not = if only_user && !is_in_grace_period(reason, previous, now) {
+    // The cluster is stalled if only the user can fix the failure, or if the plan had already
+    // stalled it. Otherwise a retry may succeed, so it is still reconciling.
+    let stalled_or_reconciling = if needs_user_action && !is_in_grace_period(reason, previous, now)
+    {
         ConditionUpdate::new(STALLED, true, reason, message)
     } else {
         stalled_by_plan.unwrap_or_else(|| ConditionUpdate::new(RECONCILING, true, reason, message))
@@ -741,17 +770,19 @@ pub fn failed(
     for update in [
         ConditionUpdate::new(READY, false, reason, message),
         ConditionUpdate::new(DEGRADED, true, reason, message),
-        why_not,
+        stalled_or_reconciling,
     ] {
         status = with_condition(status, update, generation, previous, now);
     }
 
-    // Deployment tools ignore the conditions of a generation that was not observed.
+    // Deployment tools ignore the conditions unless `observedGeneration` is the current one.
     status.observed_generation = generation;
-    // A spec is reported as applied only if all steps of its plan have succeeded.
+    // A spec is reported as applied only if all steps of its plan have succeeded, so keep the
+    // previous hash.
     status.applied_spec_hash = previous.and_then(|last| last.applied_spec_hash.clone());
 
-    // Leave the upgrade queue, so that other clusters do not wait for this one.
+    // The reason `WaitsForTurn` holds the cluster's place in the upgrade queue. Replace it, so that
+    // other clusters do not wait for this one.
     for condition in &mut status.conditions {
         if condition.reason == WAITS_FOR_TURN {
             condition.reason = "NotReady".to_owned();
@@ -879,12 +910,13 @@ fn waits(
     bounds::truncate_pod_waits(&mut rows, observed);
 
     // There is no next step if the cluster is paused or the change was refused.
-    let has_next_step = !plan.cluster.paused && !plan.held;
+    let has_next_step = !plan.cluster.paused && !plan.is_on_hold;
     if has_next_step
         && let Some(message) = plan.waiting.message()
         && unhealthy.iter().all(|(_, why)| why != message)
     {
-        // The message identifies this wait: if it changes, there was progress, and a new wait begins.
+        // The message is the subject of this wait. So when the message changes, which means
+        // progress, a new wait begins.
         let subject = message.chars().take(MAX_MESSAGE_CHARS).collect();
         rows.push(wait(subject, message, previous, now));
     }
@@ -910,39 +942,45 @@ fn wait(
     }
 }
 
-/// The condition `Degraded`: refused changes, failures, and waits that take too long. The first
-/// cause determines its reason. The quorum is checked only for `groups`.
+/// The condition `Degraded`: refused changes, unreachable volumes, failing pods, waits that take
+/// too long, and quorums at risk. The message lists the causes, and the first one in this order
+/// determines the reason.
+///
+/// Only the quorums of `groups_to_check` are checked.
 fn degraded_condition(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
     desired: &[DesiredPod],
-    groups: &[ObservedBrokerGroup],
+    groups_to_check: &[ObservedBrokerGroup],
     waiting: &[ClusterWaitStatus],
     now: &Time,
 ) -> ConditionUpdate {
     let mut reason = plan.refusals.first().map(|refusal| refusal.reason.as_str());
     let mut sentences: Vec<String> = plan.refusals.iter().map(|r| r.message.clone()).collect();
 
-    // This remedy comes first in the message, so that its command is not truncated.
+    // Pods cannot reach their volumes. The remedy comes first in the message, so that the command
+    // in it is not truncated.
     if let Some(remedy) = stranded_remedy(&plan.cluster, observed) {
         reason.get_or_insert("VolumesOutOfReach");
         sentences.insert(0, remedy);
     }
 
+    // Pods that Kubernetes cannot run, including the console.
     let failing_pods: Vec<&ObservedPod> = desired
         .iter()
         .filter_map(|pod| observed.pod(&pod.pod))
-        .filter(|pod| pod.trouble.is_some())
+        .filter(|pod| pod.failure_reason.is_some())
         .collect();
     for pod in &failing_pods {
         reason.get_or_insert("PodsFailing");
         sentences.push(pod_failure_message(observed, pod));
     }
-    if let Some(trouble) = console::failure_reason(&plan.cluster, observed) {
+    if let Some(console_failure) = console::failure_reason(&plan.cluster, observed) {
         reason.get_or_insert("PodsFailing");
-        sentences.push(trouble);
+        sentences.push(console_failure);
     }
 
+    // Waits that take too long, unless their pod or message is already reported above.
     for wait in waiting {
         let is_reported = failing_pods.iter().any(|pod| pod.name == wait.r#for)
             || sentences.contains(&wait.message);
@@ -955,14 +993,16 @@ fn degraded_condition(
         }
     }
 
-    // A refusal with the reason `QuorumAtRisk` already has the numbers.
+    // Dledger groups that cannot lose another member. If the first refusal is `QuorumAtRisk`, its
+    // message already explains the risk, so it is not repeated.
+    let is_quorum_reported = reason == Some(RefusalReason::QuorumAtRisk.as_str());
     let is_missing = |pod: &str| {
         waiting
             .iter()
             .any(|wait| wait.r#for == pod && elapsed_seconds(wait, now) >= MISSING_WAIT_SECONDS)
     };
-    if reason != Some(RefusalReason::QuorumAtRisk.as_str())
-        && let Some(sentence) = groups_at_minimum_quorum(plan, groups, is_missing)
+    if !is_quorum_reported
+        && let Some(sentence) = groups_at_minimum_quorum(plan, groups_to_check, is_missing)
     {
         reason.get_or_insert(RefusalReason::QuorumAtRisk.as_str());
         sentences.push(sentence);
@@ -981,7 +1021,7 @@ fn degraded_condition(
 
 /// Says why a pod fails, with its Kubernetes event and a remedy if there are any.
 fn pod_failure_message(observed: &ObservedCluster, pod: &ObservedPod) -> String {
-    let trouble = pod.trouble.as_deref().unwrap_or_default();
+    let trouble = pod.failure_reason.as_deref().unwrap_or_default();
     // All stranded pods share one remedy, which is reported separately.
     if pod.is_stranded() {
         return format!("{}: {trouble}", pod.name);
@@ -1003,7 +1043,8 @@ fn overdue_wait(
 ) -> Option<(&'static str, String)> {
     let waited_seconds = elapsed_seconds(wait, now);
 
-    // The deadline is shorter if a Kubernetes event explains the wait.
+    // The deadline is shorter if a Kubernetes event explains why the pod is not created, or why the
+    // existing pod does not start.
     let has_event = observed.events.contains_key(&wait.r#for);
     let (reason, deadline_seconds) = match observed.pod(&wait.r#for) {
         None => ("FailedCreate", REFUSED_WAIT_SECONDS),
@@ -1042,6 +1083,7 @@ fn long_wait_remedy(
         );
     };
 
+    // Kubernetes considers the pod ready, but its server does not answer the operator.
     let is_unreachable = pod.ready && pod.server.is_none() && !pod.terminating;
     if !is_unreachable {
         return String::new();
@@ -1057,7 +1099,10 @@ fn long_wait_remedy(
     )
 }
 
-/// Names dledger groups that cannot lose one more member. Kubernetes refuses to evict their pods.
+/// Describes the dledger groups that have a missing member and cannot lose another one. Kubernetes
+/// refuses to evict their pods.
+///
+/// Returns `None` if there is no such group, or while the operator changes a group's members.
 fn groups_at_minimum_quorum(
     plan: &ReconcilePlan,
     groups: &[ObservedBrokerGroup],
@@ -1071,11 +1116,12 @@ fn groups_at_minimum_quorum(
         .iter()
         .filter(|group| group.brokers.iter().any(|broker| is_missing(&broker.pod)))
         .filter_map(|group| {
-            let elected = group.elected.as_ref()?;
+            let elected = group.raft.as_ref()?;
             let active = elected.active.len();
             let voters = elected.voters.len();
             let needed = ObservedRaftGroup::quorum(voters);
-            (voters > 1 && active <= needed && active < voters).then(|| {
+            let is_at_minimum = voters > 1 && active < voters && active <= needed;
+            is_at_minimum.then(|| {
                 format!(
                     "{active} of the {voters} members of {} are up and caught up, and {needed} are needed: none may be stopped or drained until another is back",
                     group.name
@@ -1107,13 +1153,14 @@ fn group_status(
             .and_then(|row| row.address.clone()),
         replicas: count(brokers.len()),
         ready_replicas: count(brokers.iter().filter(|row| row.ready).count()),
-        term: group.elected.as_ref().map(|elected| elected.term),
+        term: group.raft.as_ref().map(|elected| elected.term),
         epoch: failover::epoch(group),
         in_sync_set: failover::in_sync_set(group),
         last_election: failover::last_election(group),
     }
 }
 
+/// The row of `status.brokers` for one broker pod, which may not exist yet.
 fn broker_status(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
@@ -1126,6 +1173,8 @@ fn broker_status(
     let is_replicated = group.is_some_and(|group| group.brokers.len() > 1);
     let pod = observed.pod(&desired.pod);
     let report = pod.and_then(|pod| pod.server.as_ref());
+
+    // A broker with a fixed role has a known id, even if it has not reported one.
     let configured_id = configured_role(&plan.cluster, desired.group, desired.ordinal)
         .map(|_| plan.cluster.broker.fixed_id(desired.group, desired.ordinal));
 

@@ -69,7 +69,7 @@ pub enum MessagesAtRisk {
 pub struct BrokerGroupPrediction {
     /// `brokerName`.
     pub name: String,
-    /// It answers sends with `SEND_OK`.
+    /// The group answers sends with `SEND_OK`.
     pub takes_sends: bool,
     /// Consumers can read its messages.
     pub is_readable: bool,
@@ -90,11 +90,11 @@ pub struct LossPrediction {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AffectedTopics {
-    /// No group takes their messages.
+    /// Topics for which no group accepts messages any more.
     pub stopped: BTreeSet<String>,
     /// Ordered topics that lose some of their queues, and with them some of their keys.
     pub partly_stopped: BTreeSet<String>,
-    /// Some of their messages cannot be read.
+    /// Topics of which some messages cannot be read.
     pub unreadable: BTreeSet<String>,
 }
 
@@ -113,6 +113,8 @@ impl LossPrediction {
                     affected.unreadable.insert(name.clone());
                 }
 
+                // If this group is to accept the topic's messages but no longer does, note the
+                // topic as a candidate. The other groups decide below.
                 if topic.write_queues == 0 {
                     continue;
                 }
@@ -127,8 +129,8 @@ impl LossPrediction {
             }
         }
 
-        // A topic is stopped only if no other group takes its messages. Otherwise an ordered topic
-        // is partly stopped.
+        // A candidate is stopped if no group accepts its messages. If another group does, only an
+        // ordered topic is affected: it is partly stopped.
         affected.stopped.retain(|name| !writable.contains(name));
         affected
             .partly_stopped
@@ -173,7 +175,9 @@ pub fn predict(
 }
 
 /// What the group with the rows `brokers` can do after the loss. `has_controller` says whether a
-/// majority of the name servers is left.
+/// majority of the name servers, which host the controller, is left.
+///
+/// Returns `None` if the rows name no broker pod.
 fn predict_group(
     cluster: &ValidatedClusterSpec,
     brokers: &[BrokerStatus],
@@ -183,57 +187,64 @@ fn predict_group(
     let first = brokers.first()?;
     let group = names::group_of(&first.pod)?;
 
-    let (casualties, survivors): (Vec<_>, Vec<_>) = brokers
+    // Brokers that are not ready now belong to neither list.
+    let (lost_brokers, survivors): (Vec<_>, Vec<_>) = brokers
         .iter()
         .filter(|broker| broker.ready)
         .partition(|broker| lost.contains(&broker.placement));
 
     let is_master = |broker: &&BrokerStatus| broker.role == Some(BrokerStatusRole::Master);
-    let is_open = |broker: &&BrokerStatus| !cluster.broker.fenced.contains(&broker.pod);
+    let is_unfenced = |broker: &&BrokerStatus| !cluster.broker.fenced.contains(&broker.pod);
     let is_sync = cluster.mode == ClusterMode::MasterSlaveSync;
-    // `copies` is the number of brokers that are sure to have an acknowledged message.
-    let (takes_sends, is_readable, copies) = match cluster.failover.stage(group) {
+    // `guaranteed_copies` is the number of brokers that are sure to have an acknowledged message.
+    let (takes_sends, is_readable, guaranteed_copies) = match cluster.failover.stage(group) {
+        // A dledger group needs a majority of its members for both sends and reads.
         _ if cluster.mode == ClusterMode::DLedger => {
             let majority = brokers.len() / 2 + 1;
             let has_leader = survivors.len() >= majority;
             (
-                has_leader && survivors.iter().any(is_open),
+                has_leader && survivors.iter().any(is_unfenced),
                 has_leader,
                 majority,
             )
         }
+        // With failover, the controller elects a survivor.
         FailoverStage::On(durability) => {
-            // Without the controller there is no election, and the master waits for a lost slave.
+            // Without the controller, no master is elected, and no lost slave leaves the in-sync
+            // set. So sends are acknowledged only if the group has lost no broker at all.
             let keeps_master = survivors.iter().any(is_master);
-            let can_acknowledge = has_controller || (keeps_master && casualties.is_empty());
+            let can_acknowledge = has_controller || (keeps_master && lost_brokers.is_empty());
             let needs_slave = is_sync && durability == DataDurability::Required;
             let has_enough_brokers = survivors.len() > usize::from(needs_slave);
 
             let accepts_sends =
-                can_acknowledge && has_enough_brokers && survivors.iter().any(is_open);
+                can_acknowledge && has_enough_brokers && survivors.iter().any(is_unfenced);
             let has_master = keeps_master || (has_controller && !survivors.is_empty());
-            let copies = if is_sync {
-                casualties.len() + survivors.len()
+            let guaranteed_copies = if is_sync {
+                lost_brokers.len() + survivors.len()
             } else {
                 1
             };
-            (accepts_sends, has_master, copies)
+            (accepts_sends, has_master, guaranteed_copies)
         }
+        // With fixed roles, sends need the master, but a slave may serve reads.
         FailoverStage::Off | FailoverStage::Leaving => {
-            let copies = if is_sync { required_copies(cluster) } else { 1 };
+            let guaranteed_copies = if is_sync { required_copies(cluster) } else { 1 };
             let master = survivors.iter().copied().find(is_master);
             let reads_slaves = !is_set(cluster, "slaveReadEnable", "false");
             (
-                master.as_ref().is_some_and(is_open) && survivors.len() >= copies,
+                master.as_ref().is_some_and(is_unfenced) && survivors.len() >= guaranteed_copies,
                 master.is_some() || (reads_slaves && !survivors.is_empty()),
-                copies,
+                guaranteed_copies,
             )
         }
     };
 
-    let at_risk = if survivors.is_empty() && !casualties.is_empty() {
+    // The newest messages are at risk if all their guaranteed copies, including the master's, may
+    // be on lost brokers.
+    let at_risk = if survivors.is_empty() && !lost_brokers.is_empty() {
         MessagesAtRisk::All
-    } else if casualties.iter().any(is_master) && casualties.len() >= copies {
+    } else if lost_brokers.iter().any(is_master) && lost_brokers.len() >= guaranteed_copies {
         MessagesAtRisk::Newest
     } else {
         MessagesAtRisk::Nothing

@@ -95,7 +95,7 @@ pub struct DesiredMetadata {
     pub namespace: String,
     /// Whether its cluster is in another namespace.
     pub is_tenant: bool,
-    /// Whether its name has not been recorded for its namespace before: see [`tenants`].
+    /// Whether this reconcile is the first to claim the name for this namespace: see [`tenants`].
     has_new_claim: bool,
     /// Whether it stands in for an object that cannot be read: see [`placeholder`].
     pub is_placeholder: bool,
@@ -123,7 +123,7 @@ pub enum MetadataProblem {
     /// A Secret is missing, but another controller may still deliver it.
     WaitsForSecret(String),
     SecretNotUsable(String),
-    /// A tenant asks for what it may not have.
+    /// A tenant's object requests something that its grant does not allow.
     NotAllowed(String),
     QuotaExceeded(String),
     WaitsForBrokers(String),
@@ -158,6 +158,7 @@ impl MetadataProblem {
 pub trait MetadataCustomResource {
     const KIND: MetadataResourceKind;
     fn cluster(&self) -> &ClusterReference;
+    /// Converts the object into the form that all three kinds share.
     fn declaration(&self) -> DesiredMetadata;
 }
 
@@ -170,6 +171,8 @@ impl MetadataCustomResource for RocketTopic {
 
     fn declaration(&self) -> DesiredMetadata {
         let spec = &self.spec;
+
+        // Translate the spec's enums into the values that brokers use.
         let permission = spec.permission.map(|permission| match permission {
             TopicPermission::ReadWrite => PERM_READ | PERM_WRITE,
             TopicPermission::ReadOnly => PERM_READ,
@@ -212,7 +215,8 @@ impl MetadataCustomResource for RocketTopic {
     }
 }
 
-/// The value of [`protocol::lite::EXPIRATION`].
+/// Converts an expiration to the value of [`protocol::lite::EXPIRATION`]: minutes, rounded up, or
+/// -1 for an expiration of 0.
 fn expiration_minutes(expiration: DurationSpec) -> i64 {
     match expiration.as_secs() {
         0 => -1,
@@ -317,14 +321,17 @@ impl MetadataCustomResource for RocketUser {
     }
 }
 
-/// The permissions as brokers return them: one for each resource.
+/// The permissions that a user's spec grants, in the form in which brokers return them: one entry
+/// for each resource, sorted by resource.
 fn permissions(spec: &RocketUserSpec) -> Vec<PolicyEntryInfo> {
-    let tools = if spec.consume.is_empty() {
+    let tools_groups = if spec.consume.is_empty() {
         Vec::new()
     } else {
         vec![TOOLS_GROUP.to_owned()]
     };
 
+    // Expand the lists `publish`, `consume` and `consumerGroups`, and merge the actions on the same
+    // resource.
     let mut entries = BTreeMap::new();
     for (names, kind, action) in [
         (&spec.publish, "Topic", "Pub"),
@@ -335,7 +342,7 @@ fn permissions(spec: &RocketUserSpec) -> Vec<PolicyEntryInfo> {
         // For the group's progress, which the console shows.
         (&spec.consumer_groups, "Group", "Get"),
         // Tools and the console read messages as this group.
-        (&tools, "Group", "Sub"),
+        (&tools_groups, "Group", "Sub"),
     ] {
         for name in names {
             let entry = entries
@@ -448,17 +455,18 @@ pub struct BrokerGroupMetadata {
     pub name: String,
     /// The master's entries for the names of the objects and notes, or why they cannot be read.
     pub table: Result<BrokerMetadataTable, String>,
-    /// For the topics of [`shrinking`]: the number of queues up to the last one that has messages.
-    pub in_use: BTreeMap<String, i32>,
+    /// For each topic that [`shrinking`] returns: the number of queues up to the last one that has
+    /// messages.
+    pub queues_in_use: BTreeMap<String, i32>,
     /// The group is being removed, so nothing new is created on it.
-    pub leaves: bool,
-    /// The cluster status that lists this group lags behind the spec, so the set of groups may be
-    /// about to change.
+    pub is_leaving: bool,
+    /// The cluster status that lists this group lags behind the spec, so groups may be about to be
+    /// added or removed.
     pub is_outdated: bool,
     /// The ordered topics that belong on this group; see [`place_ordered_topics`].
-    pub placed: BTreeSet<String>,
+    pub placed_topics: BTreeSet<String>,
     /// The ordered topics that must stay off this group.
-    pub without: BTreeSet<String>,
+    pub excluded_topics: BTreeSet<String>,
 }
 
 impl BrokerGroupMetadata {
@@ -466,11 +474,11 @@ impl BrokerGroupMetadata {
         Self {
             name: name.to_owned(),
             table,
-            in_use: BTreeMap::new(),
-            leaves: false,
+            queues_in_use: BTreeMap::new(),
+            is_leaving: false,
             is_outdated: false,
-            placed: BTreeSet::new(),
-            without: BTreeSet::new(),
+            placed_topics: BTreeSet::new(),
+            excluded_topics: BTreeSet::new(),
         }
     }
 
@@ -506,11 +514,15 @@ pub struct PlannedMetadataDeletion {
     pub name: String,
     /// The broker names that have it.
     pub brokers: Vec<String>,
-    /// Whether all broker groups could be queried. Otherwise the name stays in the notes.
-    pub everywhere: bool,
+    /// Whether all broker groups could be queried, so that `brokers` is complete. Otherwise the
+    /// name stays in the notes, and its deletion is tried again.
+    pub all_groups_answered: bool,
 }
 
-/// Decides what the brokers have to change. `noted` are the notes of the last plan.
+/// Decides what the brokers have to create, change and delete, so that they match `declarations`.
+///
+/// `noted` are the notes of the last plan: the names to delete once they have no object. The new
+/// plan has the notes to store in their place.
 pub fn plan(
     kind: MetadataResourceKind,
     declarations: &[DesiredMetadata],
@@ -518,11 +530,13 @@ pub fn plan(
     noted: &BTreeSet<String>,
 ) -> MetadataReconcilePlan {
     let mut owners = owners(declarations);
-    // A user without an account must neither keep the account of a deleted object alive, nor have
-    // another user's account deleted together with it.
+    // Ignore a user that has never had an account and cannot get one now. As the owner of its name,
+    // it would keep the account of a deleted object alive, and deleting it would delete an account
+    // that belongs to somebody else.
     owners.retain(|_, owner| !owner.lacks_account());
 
-    // Create and update what has an object.
+    // Create or update each name that has a readable object, and note the name if it is to be
+    // deleted with its object.
     let mut plan = MetadataReconcilePlan::default();
     for (name, owner) in owners.iter().filter(|(_, owner)| !owner.is_placeholder) {
         if owner.when_deleted == VolumeRetentionPolicy::Delete {
@@ -534,25 +548,30 @@ pub fn plan(
         plan.changes.extend(changes);
     }
 
-    // Delete what is noted and no longer has an object.
+    // Delete each noted name that no longer has an object.
     for name in noted {
-        let owner = owners.get(accounts::split(name).0);
+        // An object that cannot be read still protects its name, and for a user all its accounts
+        // (`name@2` and so on). The loop above has skipped it, so carry its note over here.
+        let (base_name, _) = accounts::split(name);
+        let owner = owners.get(base_name);
         if let Some(owner) = owner.filter(|owner| owner.is_placeholder) {
             if owner.when_deleted == VolumeRetentionPolicy::Delete {
                 plan.notes.insert(name.clone());
             }
             continue;
         }
+
         if owners.contains_key(name.as_str()) {
             continue;
         }
 
+        // The name stays noted until the caller has deleted it from all groups.
         let holders = brokers.iter().filter(|broker| broker.row(name).is_some());
         plan.notes.insert(name.clone());
         plan.deletions.push(PlannedMetadataDeletion {
             name: name.clone(),
             brokers: holders.map(|broker| broker.name.clone()).collect(),
-            everywhere: brokers.iter().all(|broker| broker.table.is_ok()),
+            all_groups_answered: brokers.iter().all(|broker| broker.table.is_ok()),
         });
     }
 
@@ -573,20 +592,24 @@ fn plan_change(
         return None;
     }
 
+    // The group lacks the entry, so check whether it may be created there now.
     if before.is_none() {
-        // A group that is being removed still gets users, because consumers read from it until it
-        // is gone.
-        let is_too_late =
-            broker.leaves && kind != MetadataResourceKind::User && !broker.placed.contains(name);
-        let is_excluded = is_too_late || broker.without.contains(name);
+        // A group that is being removed gets nothing new, except for the ordered topics that
+        // belong on it, and for users, because consumers read from it until it is gone.
+        let is_too_late = broker.is_leaving
+            && kind != MetadataResourceKind::User
+            && !broker.placed_topics.contains(name);
+        let is_excluded = is_too_late || broker.excluded_topics.contains(name);
         if is_excluded || awaits_all_groups(owner, all_brokers) || owner.lacks_password() {
             return None;
         }
     }
 
-    let in_use = broker.in_use.get(name).copied();
+    // Apply the object's fields to the current entry. A new ordered topic starts from the entry of
+    // another group instead.
+    let queues_in_use = broker.queues_in_use.get(name).copied();
     let base = before.or_else(|| template(all_brokers, name));
-    let after = owner.patch.apply(name, base, in_use);
+    let after = owner.patch.apply(name, base, queues_in_use);
     if before == Some(&after) {
         return None;
     }
@@ -612,8 +635,9 @@ pub fn owners(declarations: &[DesiredMetadata]) -> BTreeMap<&str, &DesiredMetada
     owners
 }
 
-/// The topics that have more read queues than their objects ask for. Before these queues are
-/// removed, the caller has to find out which of them still have messages.
+/// The topics that have more read queues than their objects specify, and no surplus write queues.
+/// Before the surplus read queues are removed, the caller has to find out which of them still have
+/// messages.
 pub fn shrinking(declarations: &[DesiredMetadata], table: &BrokerMetadataTable) -> Vec<String> {
     let shrinks = |(name, owner): (&str, &DesiredMetadata)| {
         let desired_queues = owner.patch.queues()?;
@@ -636,7 +660,8 @@ pub struct MetadataChangeFailure {
     pub why: String,
 }
 
-/// The changes that were not made, by broker name and name.
+/// The changes that were not made, by broker name and by the name of the topic, consumer group or
+/// user.
 pub type MetadataChangeFailures = BTreeMap<(String, String), MetadataChangeFailure>;
 
 /// Why nothing can be done for a cluster.
@@ -674,7 +699,8 @@ pub fn blocked_status(
     let groups = last.and_then(|last| last.ready_broker_groups.zip(last.total_broker_groups));
     let mut status = status_with(declaration, vec![ready, progress], groups, now);
 
-    // `Delete` takes effect only when a plan has noted the name, so it is not reported before.
+    // `whenDeleted: Delete` takes effect only once a plan has noted the name. No plan runs now, so
+    // keep reporting the last value.
     if status.when_deleted == Some(VolumeRetentionPolicy::Delete) {
         status.when_deleted = last.and_then(|last| last.when_deleted);
     }
@@ -736,7 +762,7 @@ fn name_conflict_status(
     let ready = ConditionUpdate::new(READY, false, "NotTheOldest", &message);
     let stalled = ConditionUpdate::new(STALLED, true, "NotTheOldest", &message);
 
-    // The account has the password of the other object now.
+    // The user's account has the owner's password now, so this object no longer has credentials.
     MetadataResourceStatus {
         credentials: None,
         binding: None,
@@ -744,7 +770,8 @@ fn name_conflict_status(
     }
 }
 
-/// How far the broker groups are with one object. Groups that are being removed are left out.
+/// Which broker groups have one object, and why the others do not. Groups that are being removed
+/// are left out.
 #[derive(Default)]
 struct GroupFindings {
     total_groups: usize,
@@ -767,7 +794,7 @@ impl GroupFindings {
     ) -> Self {
         let is_creation_held = awaits_all_groups(declaration, brokers);
         let mut findings = Self::default();
-        for broker in brokers.iter().filter(|broker| !broker.leaves) {
+        for broker in brokers.iter().filter(|broker| !broker.is_leaving) {
             findings.total_groups += 1;
             findings.add_group(kind, declaration, broker, failures, is_creation_held);
         }
@@ -775,6 +802,9 @@ impl GroupFindings {
     }
 
     /// Adds at most one finding about a group. A group that matches the object has none.
+    ///
+    /// `is_creation_held` says that the object is an ordered topic that may not be created on any
+    /// group yet; see [`awaits_all_groups`].
     fn add_group(
         &mut self,
         kind: MetadataResourceKind,
@@ -786,7 +816,8 @@ impl GroupFindings {
         let name = &declaration.name;
         let group = &broker.name;
 
-        // The plan had no change for this group.
+        // First, the cases in which no change could be planned: the group did not answer, the topic
+        // must stay off it, the creation is held, or the cleanup policy conflicts.
         let before = match &broker.table {
             Ok(table) => table.get(name),
             Err(why) => {
@@ -794,7 +825,7 @@ impl GroupFindings {
                 return;
             }
         };
-        if broker.without.contains(name) {
+        if broker.excluded_topics.contains(name) {
             self.excluded_groups.push(group.clone());
             return;
         }
@@ -810,7 +841,7 @@ impl GroupFindings {
             return;
         }
 
-        // The change has failed.
+        // A change was planned, but has failed.
         if let Some(failure) = failures.get(&(group.clone(), name.clone())) {
             let noun = kind.noun();
             let why = &failure.why;
@@ -823,9 +854,10 @@ impl GroupFindings {
             return;
         }
 
-        // The group has the object, but a topic that shrinks may keep queues for a while.
-        let in_use = broker.in_use.get(name).copied();
-        let after = declaration.patch.apply(name, before, in_use);
+        // The group has the object. But a topic that shrinks keeps its surplus read queues as long
+        // as they have messages.
+        let queues_in_use = broker.queues_in_use.get(name).copied();
+        let after = declaration.patch.apply(name, before, queues_in_use);
         let read_queues = after.as_topic().map_or(0, |topic| topic.read_queue_nums);
         let desired_queues = declaration.patch.queues().unwrap_or(read_queues);
         if read_queues > desired_queues {
@@ -872,6 +904,7 @@ impl GroupFindings {
             ];
         }
 
+        // The object is ready. Add what else the user should know.
         let mut sentences = vec![summary];
         if let Some(secret) = &declaration.secret {
             sentences.push(format!("its password is in the Secret {secret}"));

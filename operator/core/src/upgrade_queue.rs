@@ -29,7 +29,7 @@ pub struct PendingUpgrade {
     /// The version of this operator.
     pub to: String,
     /// Why the update has not begun; `None` until the controller has decided.
-    pub waits: Option<UpgradeBlocker>,
+    pub blocker: Option<UpgradeBlocker>,
 }
 
 /// Why an update has not begun.
@@ -75,8 +75,10 @@ fn reason(cluster: &RocketCluster) -> Option<&str> {
     Some(&pending.reason)
 }
 
-/// Why the cluster's own policy or state does not let the update begin now. `is_settled` says
-/// whether the cluster is ready and not being changed.
+/// Why the cluster's own policy or state does not let the update begin now: a manual policy, a
+/// cluster that is not settled, or closed maintenance windows. `None` means that it may begin.
+///
+/// `is_settled` says whether the cluster is ready and not being changed.
 pub fn policy_blocker(
     updates: &ClusterUpdatesSpec,
     update: &PendingUpgrade,
@@ -121,7 +123,7 @@ pub fn policy_blocker(
     ))
 }
 
-/// What other clusters need to know about a cluster.
+/// A cluster's place in the upgrade queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpgradeQueueEntry {
     /// Namespace and name.

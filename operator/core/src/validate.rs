@@ -98,8 +98,8 @@ pub struct ValidatedClusterSpec {
     /// In the order of their names.
     pub listeners: Vec<ListenerSpec>,
     pub operator_namespace: String,
-    /// Fingerprints of what the user asks for the pods, without defaults.
-    pub asked: SpecHash,
+    /// Fingerprints of the pod settings that the user has written in the spec, without defaults.
+    pub pod_spec_hashes: SpecHash,
     /// Version of this operator.
     pub operator_version: String,
     /// New images reach the servers without a check.
@@ -108,10 +108,10 @@ pub struct ValidatedClusterSpec {
     pub rollout: RolloutFindings,
 }
 
-/// What is known of the change that the pods are getting.
+/// What the plan has found out about the change that is being rolled out to the pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RolloutFindings {
-    /// What the check of a new image waits for.
+    /// What the check of a new image waits for; `None` if no check is pending.
     pub image_check: Option<String>,
     /// Groups that have passed a send check in this rolling restart, and fail it now.
     pub send_failures: BTreeMap<i32, SendCheckFailure>,
@@ -127,7 +127,8 @@ pub struct RolloutFindings {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SendCheckFailure {
     pub why: String,
-    /// The brokers' settings have changed since the group passed, so a restart may repair it.
+    /// The brokers' settings have changed since the group passed, so a restart may repair the
+    /// group.
     pub has_other_spec: bool,
 }
 
@@ -152,34 +153,37 @@ pub struct ValidatedNameServerSpec {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct ValidatedBrokerSpec {
-    /// The groups by their numbers, each with its pool. [`crate::plan`] adds those that still exist.
+    /// The groups by their numbers, each with its pool. [`crate::plan`] adds the groups that still
+    /// exist although the spec no longer has them.
     pub groups: BTreeMap<i32, Arc<BrokerPool>>,
     /// The numbers of the groups that the spec has.
     pub desired_groups: BTreeSet<i32>,
-    /// The numbers of the groups that `spec.broker.groups` counts; `None` if each pool has a count.
+    /// The numbers of the groups that `spec.broker.groups` counts; `None` if every pool sets its
+    /// own number of groups.
     pub scaled_groups: Option<std::ops::Range<i32>>,
-    /// The pools of the spec, also those without groups.
+    /// The pools of the spec, including those without groups.
     pub pools: Vec<Arc<BrokerPool>>,
     /// Pods whose volumes do not have the storage class of their pool, and are replaced. Only
     /// [`crate::plan`] sets this.
     pub replaced_volumes: BTreeSet<String>,
     /// The requested number of brokers in a group. [`Self::replicas`] is the current one.
     pub replicas_per_group: i32,
-    /// Groups whose size is still on the way to the requested one. Only [`crate::plan`] sets this.
+    /// The current size of each group that has not reached [`Self::replicas_per_group`] yet. Only
+    /// [`crate::plan`] sets this.
     pub staged: BTreeMap<i32, i32>,
-    /// Groups that take no new messages, with the reason. Only [`crate::plan`] sets this.
+    /// Groups that accept no new messages, with the reason. Only [`crate::plan`] sets this.
     pub closed: BTreeMap<i32, BrokerGroupCloseReason>,
     /// Groups that have lost all their volumes, and lack topics of the others. Only [`crate::plan`]
     /// sets this.
     pub emptied: BTreeSet<i32>,
     pub scale_in: ScaleInSpec,
-    /// Ordered topics that also use new groups.
+    /// Ordered topics that spread to new groups, even though that moves their keys to other queues.
     pub rebalance_topics: BTreeSet<String>,
     /// The prefix of the group names that `names` does not list; see [`Self::name`].
     pub name_prefix: String,
     names: Vec<String>,
     pub migration: Option<MigrationSettings>,
-    /// Pods that take no new messages.
+    /// Pods that accept no new messages.
     pub fenced: BTreeSet<String>,
     pub disruption_budget: DisruptionBudgetSpec,
     pub image: String,
@@ -212,10 +216,10 @@ pub struct ValidatedConsoleSpec {
     pub pod: PodOverrides,
 }
 
-/// Why a whole group takes no new messages.
+/// Why a whole group accepts no new messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BrokerGroupCloseReason {
-    /// The group has never taken messages, and does not have all topics and consumer groups yet.
+    /// The group has never accepted messages, and does not have all topics and consumer groups yet.
     New,
     /// The group opens when it has all topics and consumer groups. Its volumes may have unread
     /// messages.
@@ -225,7 +229,8 @@ pub enum BrokerGroupCloseReason {
 }
 
 impl ValidatedBrokerSpec {
-    /// Whether [`Self::restore`] stands for `backup.restoreWhenEmpty`.
+    /// Whether [`Self::restore`] comes from `backup.restoreWhenEmpty` instead of
+    /// `bootstrap.restore`.
     pub fn restores_when_empty(&self) -> bool {
         self.backup
             .as_ref()
@@ -365,13 +370,17 @@ pub fn validate(
     check_rocketmq_name("spec.clusterName", &cluster_name, &mut problems);
 
     // The servers, and how many of them there are.
-    let name_servers = match (spec.name_server.replicas, &spec.broker.failover) {
+    let name_server_count = match (spec.name_server.replicas, &spec.broker.failover) {
         (Some(replicas), _) => replicas,
         (None, Some(_)) => failover::CONTROLLER_COUNTS[0],
         (None, None) => mode.default_name_servers(),
     };
-    failover::check(spec, name_servers, &mut problems);
-    problems.range("spec.nameServer.replicas", name_servers, MAX_NAME_SERVERS);
+    failover::check(spec, name_server_count, &mut problems);
+    problems.range(
+        "spec.nameServer.replicas",
+        name_server_count,
+        MAX_NAME_SERVERS,
+    );
 
     let pools::PoolLayout {
         pools,
@@ -418,7 +427,7 @@ pub fn validate(
     for (index, conflict) in tenants::conflicts(cluster) {
         problems.add(format!("spec.tenants[{index}]"), conflict);
     }
-    for key in spec.labels.keys().filter(|key| is_reserved(key)) {
+    for key in spec.labels.keys().filter(|key| is_operator_label(key)) {
         problems.add("spec.labels", format!("{key} belongs to the operator"));
     }
     check_fenced(&name, spec, &mut problems);
@@ -454,7 +463,7 @@ pub fn validate(
         mode,
         cluster_name,
         name_server: ValidatedNameServerSpec {
-            replicas: name_servers,
+            replicas: name_server_count,
             image: image_reference("mqnamesrv", digests.name_server),
             config: name_server_config,
             disruption_budget: spec.name_server.disruption_budget.unwrap_or_default(),
@@ -504,7 +513,7 @@ pub fn validate(
             .as_ref()
             .map(|console| validated_console(console, &security, defaults)),
         security,
-        failover: FailoverSettings::from_spec(spec, name_servers),
+        failover: FailoverSettings::from_spec(spec, name_server_count),
         pull_policy: image.pull_policy.unwrap_or(defaults.pull_policy),
         paused: spec.paused,
         labels: spec.labels.clone(),
@@ -512,7 +521,7 @@ pub fn validate(
         listeners,
         operator_namespace: defaults.operator_namespace.clone(),
         hibernated: spec.hibernated,
-        asked: SpecHash::from_spec(spec),
+        pod_spec_hashes: SpecHash::from_spec(spec),
         operator_version: defaults.tag.clone(),
         skip_image_check: spec.updates.skip_image_check,
         rollout: RolloutFindings::default(),
@@ -662,7 +671,8 @@ fn check_fenced(name: &str, spec: &RocketClusterSpec, problems: &mut SpecFieldEr
     }
 }
 
-/// Checks that the keys that refer to other brokers of a group fit the size of the group.
+/// Checks that the replication keys fit the mode and the size of a group: the numbers of required
+/// copies, and the preferred leader.
 fn check_replication_keys(
     mode: ClusterMode,
     replicas: i32,
@@ -841,7 +851,7 @@ fn property_text(value: &Value) -> Result<Option<String>, String> {
     Ok(Some(text))
 }
 
-/// Writes whole numbers without an exponent, because no reader of a property file understands one.
+/// Formats a number without an exponent, because no reader of a properties file understands one.
 fn number_text(number: &serde_json::Number) -> String {
     match number.as_f64() {
         Some(float) if number.is_f64() => float.to_string(),
@@ -957,6 +967,8 @@ fn check_backup(backup: &BackupSpec, spec: &RocketClusterSpec, problems: &mut Sp
     let volumes = [names::BACKUP_SECRET_VOLUME, names::DRILL_VOLUME];
     check_volume_names(volumes, "broker.backup", pod, problems);
 
+    // `own_backups` is the restore that `restoreWhenEmpty` implies. A cluster can have only one
+    // restore.
     match (backup.own_backups(), spec.restore()) {
         (Some(_), Some(_)) => problems.add(
             "spec.broker.backup.restoreWhenEmpty",
@@ -996,8 +1008,8 @@ pub const AUTHENTICATION_KEYS: [&str; 6] = [
 /// Keys of both files that `spec.security.tls` sets.
 pub const TLS_KEYS: [&str; 2] = ["tlsConfigFile", "useTLS"];
 
-/// Checks `spec.security`. The keys for access control and TLS may be in `config` only if
-/// `spec.security` does not set them.
+/// Checks `spec.security`. `config` may contain the keys for access control or TLS only if
+/// `spec.security` does not configure that feature.
 fn check_security(
     name: &str,
     spec: &RocketClusterSpec,
@@ -1132,6 +1144,7 @@ fn check_console_proxy(proxy: &AuthProxySpec, problems: &mut SpecFieldErrors) {
     }
 }
 
+/// Checks the host, the path, the object names and the annotations of the console's Ingress.
 fn check_console_ingress(ingress: &ConsoleIngressSpec, problems: &mut SpecFieldErrors) {
     let mut reject = |field: &str, sentence: &str| {
         problems.add(format!("spec.console.ingress.{field}"), sentence);
@@ -1204,7 +1217,7 @@ fn with_defaults(pod: &PodOverrides, defaults: &OperatorDefaults) -> PodOverride
 }
 
 /// Whether a label belongs to the operator.
-fn is_reserved(key: &str) -> bool {
+fn is_operator_label(key: &str) -> bool {
     let recommended = key.strip_prefix("app.kubernetes.io/");
     matches!(
         recommended,
@@ -1235,7 +1248,8 @@ fn check_env(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
     }
 }
 
-/// Checks the pod overrides of a component for contradictions, and for names that the operator uses.
+/// Checks the pod overrides of a component for contradictions, and for names that the operator
+/// uses.
 fn check_pod(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
     if pod.affinity.is_some() && pod.anti_affinity != AntiAffinity::default() {
         problems.add(path, "affinity replaces antiAffinity: set only one of them");
@@ -1247,16 +1261,17 @@ fn check_pod(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
         );
     }
 
-    let mut names = vec!["broker", "namesrv", "console"];
+    // Container names must be unique, and differ from those of the operator's containers.
+    let mut taken_names = vec!["broker", "namesrv", "console"];
     for (field, container) in additional_containers(pod) {
-        if names.contains(&container.name.as_str()) {
+        if taken_names.contains(&container.name.as_str()) {
             let sentence = format!("there is another container {}", container.name);
             problems.add(format!("{path}.{field}"), sentence);
         }
-        names.push(&container.name);
+        taken_names.push(&container.name);
     }
 
-    for key in pod.labels.keys().filter(|key| is_reserved(key)) {
+    for key in pod.labels.keys().filter(|key| is_operator_label(key)) {
         problems.add(
             format!("{path}.labels"),
             format!("{key} belongs to the operator, whose Services select pods by it"),
@@ -1276,7 +1291,8 @@ fn check_pod(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
     check_pod_volumes(path, pod, problems);
 }
 
-/// Checks the user's volumes and volume mounts.
+/// Checks that the user's volumes and mounts leave the operator's names and directories alone, that
+/// each volume has exactly one source, and that each mount has a volume.
 fn check_pod_volumes(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
     for volume in &pod.volumes {
         if matches!(volume.name.as_str(), "data" | "config") {

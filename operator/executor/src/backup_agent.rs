@@ -72,23 +72,26 @@ impl BackupAgentClient for HttpBackupAgentClient {
         agent: &str,
         backup: &BackupAgentRequest,
     ) -> Result<BackupProgress, BackupAgentError> {
-        let keep_parameter = backup
+        let keep_seconds_parameter = backup
             .keep_seconds
             .map(|s| format!("&keepSeconds={s}"))
             .unwrap_or_default();
         // Kubernetes names and UIDs need no escaping.
-        let path = format!("/backups/{}?id={}{keep_parameter}", backup.name, backup.id);
+        let path = format!(
+            "/backups/{}?id={}{keep_seconds_parameter}",
+            backup.name, backup.id
+        );
 
         let mut request = Request::put(format!("http://{agent}{path}"));
         if let Some(secret) = &backup.secret {
             request = request.header(AUTHORIZATION, secret.sign(&path));
         }
 
-        let progress: BackupAgentResponse =
+        let response: BackupAgentResponse =
             serde_json::from_slice(&http::send(request, TIMEOUT).await?)?;
-        Ok(match progress.backup {
+        Ok(match response.backup {
             Some(CompletedBackup { time, bytes }) => BackupProgress::Done { time, bytes },
-            None => BackupProgress::Waits(progress.error),
+            None => BackupProgress::Pending(response.error),
         })
     }
 }

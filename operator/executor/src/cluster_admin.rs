@@ -38,14 +38,14 @@ use crate::readers;
 pub struct InspectServersRequest {
     pub name_servers: Vec<NameServerToInspect>,
     pub brokers: Vec<BrokerToInspect>,
-    /// Whether to read the topics and consumer groups of all masters, and the order topics of the
-    /// name servers.
+    /// Whether to read each master's *inventory* (its topics and consumer groups), and the order
+    /// topics of the name servers.
     pub inventory: bool,
     /// Whether the inventories also include the masters' users.
     pub users: bool,
     /// Whether the inventories also include the consumer groups that have offsets for each topic.
     pub readers: bool,
-    /// The group (`brokerName`) whose master is asked for its unread messages.
+    /// The group (`brokerName`) whose master is asked how many of its messages are still unread.
     pub unread: Option<String>,
 }
 
@@ -62,7 +62,8 @@ pub struct BrokerToInspect {
     /// `ip:port`
     pub address: String,
     pub broker_name: String,
-    pub copies: ReplicationQuery,
+    /// How to ask the broker for its role and its replication progress.
+    pub replication_query: ReplicationQuery,
     /// The `advertisedHost` in the broker's config file, which is unique to each broker.
     pub advertised_host: String,
     /// The address that the name servers should list; `None` until the broker's Service has an IP.
@@ -74,12 +75,12 @@ pub struct BrokerToInspect {
 /// What to ask a broker about its group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReplicationQuery {
-    /// The group has one broker.
+    /// Nothing is asked, because the group has only one broker.
     #[default]
     None,
-    /// The group has a master and slaves.
+    /// The HA status is requested, because the group has a master and may have slaves.
     Slaves,
-    /// The group is a dledger group.
+    /// The dledger status is requested, because the group is a dledger group.
     Members,
 }
 
@@ -143,8 +144,10 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         addresses: &BTreeMap<String, Option<String>>,
     ) -> Result<(), AdminRequestError>;
 
-    /// Asks the dledger leader or name server at `ip:port` to change the members of this group, or
-    /// their roles.
+    /// Requests a change of the members of `group`, or of their roles.
+    ///
+    /// `leader` is the `ip:port` of the group's dledger leader. For `Promote` and `Forget`, which
+    /// the controller decides, it is that of a name server.
     async fn change_members(
         &self,
         leader: &str,
@@ -204,8 +207,8 @@ impl ClusterAdmin for RemotingClusterAdmin {
         &self,
         request: InspectServersRequest,
     ) -> BTreeMap<String, ObservedServerStatus> {
-        // Name servers come first, because the registration of each broker is looked up in their
-        // tables.
+        // Query the name servers first. Each returns its table of registered brokers, which is
+        // needed to tell whether a broker is registered.
         let name_server_queries: Vec<_> = request
             .name_servers
             .iter()
@@ -217,16 +220,17 @@ impl ClusterAdmin for RemotingClusterAdmin {
             .await;
 
         let mut reports = BTreeMap::new();
-        let mut tables = Vec::new();
-        for (pod, report, table) in name_server_responses.into_iter().flatten() {
+        let mut broker_tables = Vec::new();
+        for (pod, report, broker_table) in name_server_responses.into_iter().flatten() {
             reports.insert(pod, report);
-            tables.push(table);
+            broker_tables.push(broker_table);
         }
 
+        // Then query the brokers. Servers that do not respond are left out of the result.
         let broker_queries: Vec<_> = request
             .brokers
             .iter()
-            .map(|target| self.inspect_broker(target, &tables, &request))
+            .map(|target| self.inspect_broker(target, &broker_tables, &request))
             .collect();
         let broker_responses: Vec<_> = stream::iter(broker_queries)
             .buffer_unordered(IN_FLIGHT)
@@ -241,11 +245,11 @@ impl ClusterAdmin for RemotingClusterAdmin {
         &self,
         target: &SourceToInspect,
     ) -> Result<ObservedSourceBroker, String> {
-        migration::inspect(&self.through(&target.name_servers), target).await
+        migration::inspect(&self.admin_via(&target.name_servers), target).await
     }
 
     async fn is_elected(&self, broker: &str, identity: &MemberIdentity) -> bool {
-        let master = match identity {
+        let master_identity = match identity {
             MemberIdentity::DLedger { .. } => self
                 .admin
                 .dledger_status(broker)
@@ -259,7 +263,7 @@ impl ClusterAdmin for RemotingClusterAdmin {
                 .ok()
                 .and_then(failover_master),
         };
-        master.as_ref() == Some(identity)
+        master_identity.as_ref() == Some(identity)
     }
 
     async fn check_send(&self, master: &str, group: &str) -> Result<(), AdminRequestError> {
@@ -281,8 +285,9 @@ impl ClusterAdmin for RemotingClusterAdmin {
         to: &str,
         tables: &PlannedMetadataCopy,
     ) -> Result<(), AdminRequestError> {
-        // Users are copied first: a group accepts messages as soon as it has the topics, and
-        // clients then need their users there.
+        // In a cluster with users, where our client signs its requests, copy the users first. The
+        // target accepts messages as soon as it has the topics, and must be able to authenticate
+        // the producers by then.
         if self.admin.client().signs() {
             self.admin.copy_missing_users(from, to).await?;
         }
@@ -323,8 +328,7 @@ impl ClusterAdmin for RemotingClusterAdmin {
 
         for (key, external) in addresses {
             if let Some(external) = external
-                .as_ref()
-                .filter(|new| published.get(key) != Some(new))
+                && published.get(key) != Some(external)
             {
                 admin
                     .put_kv_on(name_server, namespace, key, external)
@@ -346,6 +350,7 @@ impl ClusterAdmin for RemotingClusterAdmin {
     ) -> Result<(), AdminRequestError> {
         let result = match change {
             PlannedMembershipChange::Transfer { to } => {
+                // Without a target, the leader chooses the follower with the most complete log.
                 let to = Some(to.as_str()).filter(|to| !to.is_empty());
                 self.admin.dledger_transfer_leadership(leader, to).await
             }
@@ -356,15 +361,21 @@ impl ClusterAdmin for RemotingClusterAdmin {
                 self.admin.dledger_remove_member(leader, id).await
             }
             PlannedMembershipChange::Promote { id, .. } => {
-                let promoted = self.through(leader).promote(group, Some(*id), false).await;
-                promoted.map(drop)
+                // The controller decides this change and the next, so `leader` is a name server
+                // here.
+                let accept_loss = false;
+                let controller = self.admin_via(leader);
+                controller
+                    .promote(group, Some(*id), accept_loss)
+                    .await
+                    .map(drop)
             }
             PlannedMembershipChange::Forget => {
                 let fields = CleanControllerBrokerDataRequestHeader {
                     broker_name: group.to_owned(),
                     ..Default::default()
                 };
-                self.through(leader).clean_broker_metadata(&fields).await
+                self.admin_via(leader).clean_broker_metadata(&fields).await
             }
         };
         Ok(result?)
@@ -438,7 +449,8 @@ impl RemotingClusterAdmin {
             report.inventory = add_users(inventory, &self.admin, address).await;
         }
 
-        // The readers are read before the unread messages, so that the count includes all of them.
+        // Read the readers of each topic before counting the unread messages, so that the count
+        // covers every reader in the inventory.
         if request.readers
             && let Some(inventory) = report.inventory.take()
         {
@@ -457,7 +469,7 @@ impl RemotingClusterAdmin {
         let config = ok_or_log(self.admin.name_server_config(&target.address).await)?;
         let table = ok_or_log(self.admin.cluster_info_of(&target.address).await)?;
         let controller = if is_on(&config, ENABLE_CONTROLLER) {
-            ok_or_log(self.through(&target.address).controller_groups().await)
+            ok_or_log(self.admin_via(&target.address).controller_groups().await)
         } else {
             None
         };
@@ -474,13 +486,16 @@ impl RemotingClusterAdmin {
         Some((report, table))
     }
 
-    /// A client for requests to these name servers, or through them to the controller's leader.
-    fn through(&self, name_server: &str) -> AdminClient {
+    /// A client for requests to `name_server`, or through it to the controller's leader.
+    fn admin_via(&self, name_server: &str) -> AdminClient {
         AdminClient::new(self.admin.client().clone(), name_server).with_timeout(TIMEOUT)
     }
 
-    /// Reads the basic report of a broker. Returns `None` if it does not respond, or if another
-    /// broker responds at its address.
+    /// Reads the basic report of a broker. `tables` are the name servers' tables of registered
+    /// brokers.
+    ///
+    /// Returns `None` if the broker does not respond or does not report the start of its log, or if
+    /// another broker responds at its address.
     async fn broker_status(
         &self,
         target: &BrokerToInspect,
@@ -503,11 +518,13 @@ impl RemotingClusterAdmin {
             None => None,
         };
 
-        // The expected id comes from the running broker, because the spec may already have another
-        // one for its next start. An elected broker changes its id while it runs.
-        let is_elected = has_failover || is_on(&config.values, "enableDLegerCommitLog");
+        // The broker is registered only if every name server lists it with the right id. With a
+        // fixed role, that is the id in its running config; the spec may already have another one
+        // for its next start. In a group with elections, the id changes with the role, so any id is
+        // right.
+        let has_elections = has_failover || is_on(&config.values, "enableDLegerCommitLog");
         let fixed_id: Option<i64> = match config.values.get("brokerId") {
-            Some(id) if !is_elected => id.parse().ok(),
+            Some(id) if !has_elections => id.parse().ok(),
             _ => None,
         };
         let is_expected_id = |id: &Option<i64>| match fixed_id {
@@ -519,6 +536,8 @@ impl RemotingClusterAdmin {
             .map(|table| registered_broker_id(table, target))
             .collect();
 
+        // Of the config, the report keeps only the role and the keys that can change without a
+        // restart.
         Some(ObservedServerStatus {
             config_hash: config.config_hash.filter(|hash| !hash.is_empty()),
             version: runtime.version_desc,
@@ -541,6 +560,7 @@ impl RemotingClusterAdmin {
                 .filter(|(key, _)| keys::is_dynamic(key) || key == "brokerRole")
                 .collect(),
             replication,
+            // An empty log reports -1.
             log_start: runtime.commit_log_min_offset?.max(0),
             disk_ratio: runtime.commit_log_disk_ratio,
             backups: backups.unwrap_or_default(),
@@ -561,7 +581,7 @@ impl RemotingClusterAdmin {
             return Some(ReplicationStatus::Failover(Box::new(status)));
         }
 
-        match target.copies {
+        match target.replication_query {
             ReplicationQuery::None => None,
             ReplicationQuery::Slaves => {
                 let status = ok_or_log(self.admin.ha_status(address).await)?;
@@ -587,8 +607,8 @@ fn is_on(config: &BTreeMap<String, String>, key: &str) -> bool {
     config.get(key).is_some_and(|value| value == "true")
 }
 
-/// Whether the config `values` belong to the broker `target`. After a pod is gone, another pod may
-/// get its address.
+/// Whether the config `values` belong to the broker `target`, and not to another pod that has
+/// inherited its address. A broker that reports no `advertisedHost` is assumed to be the right one.
 fn is_expected_broker(values: &BTreeMap<String, String>, target: &BrokerToInspect) -> bool {
     let host = values.get("advertisedHost");
     host.is_none_or(|host| host.is_empty() || *host == target.advertised_host)
@@ -727,7 +747,7 @@ mod tests {
             pod: "demo-broker-0-1".to_owned(),
             address: "10.0.0.1:10911".to_owned(),
             broker_name: "broker-0".to_owned(),
-            copies: ReplicationQuery::Members,
+            replication_query: ReplicationQuery::Members,
             advertised_host: "demo-broker-0-1.shop.svc".to_owned(),
             registered_address: Some("10.96.0.7:10911".to_owned()),
             agent: None,

@@ -32,8 +32,10 @@ pub struct PlanExecutionReport {
     pub refusals: Vec<RejectedSpecChange>,
 }
 
-/// Sends the requests of a plan to the servers. The caller applies the plan's objects before this
-/// call, and restarts pods after it.
+/// Sends the requests of a plan to the servers. A failure is recorded in the report, and does not
+/// stop the later steps.
+///
+/// The caller applies the plan's Kubernetes objects before this call, and restarts pods after it.
 pub async fn execute(
     admin: &dyn ClusterAdmin,
     plan: &ReconcilePlan,
@@ -46,6 +48,7 @@ pub async fn execute(
     };
     let mut report = PlanExecutionReport::default();
 
+    // Change the members of a group, or hand its master role over.
     if let Some(step) = plan.member_step() {
         match executor.change_members(step).await {
             Ok(event) => report.events.push(event),
@@ -55,6 +58,7 @@ pub async fn execute(
         }
     }
 
+    // Prepare for added or removed groups, and publish the listeners' addresses.
     let scaling_problem = executor.scale().await.err();
     let address_problem = executor.publish_external_addresses().await;
     report
@@ -64,6 +68,7 @@ pub async fn execute(
         .waiting
         .add(WaitReason::ExternalAddress, address_problem);
 
+    // Set config keys in our brokers and, during a migration, in the old Apache masters.
     executor.configure(&mut report).await;
     executor.configure_sources(&mut report).await;
     report
@@ -83,6 +88,7 @@ struct ReconcilePlanExecutor<'a> {
 impl ReconcilePlanExecutor<'_> {
     /// The `ip:port` of the server in `pod`, if the pod has an IP.
     fn address(&self, pod: &str) -> Option<String> {
+        // Only broker pods belong to a group.
         let default_port = names::group_of(pod).map_or(NAME_SERVER_PORT, |_| BROKER_PORT);
         let pod = self.observed.pod(pod)?;
         Some(host_port(
@@ -91,6 +97,7 @@ impl ReconcilePlanExecutor<'_> {
         ))
     }
 
+    /// Requests the membership change of `step`. Returns the event to publish, or why it failed.
     async fn change_members(&self, step: &PlannedMembershipStep) -> Result<ClusterEvent, String> {
         let leader = &step.leader;
         let change = &step.change;
@@ -116,8 +123,11 @@ impl ReconcilePlanExecutor<'_> {
         })
     }
 
-    /// Executes the steps that change the number of broker groups: copies metadata, and then
-    /// updates the queues of order topics.
+    /// Executes the steps that change the number of broker groups: copies metadata between brokers,
+    /// and then updates the queue lists of order topics in the name servers.
+    ///
+    /// Pods without an IP are skipped. The first failure ends the steps, and is returned as a
+    /// status message.
     async fn scale(&self) -> Result<(), String> {
         let scaling = &self.plan.scaling;
         let namespace = &self.plan.cluster.namespace;
@@ -138,28 +148,31 @@ impl ReconcilePlanExecutor<'_> {
             tracing::info!(namespace, from, to, topics, groups, "metadata copied");
         }
 
-        if scaling.orders.is_empty() {
+        if scaling.order_topics.is_empty() {
             return Ok(());
         }
-        let prefix = format!("{}-", names::name_server(&self.plan.cluster.name));
+
+        // Name servers do not share their data, so each of them needs the new queue lists.
+        let name_server_prefix = format!("{}-", names::name_server(&self.plan.cluster.name));
         let name_servers: Vec<String> = self
             .observed
             .pods
             .iter()
-            .filter(|pod| pod.name.starts_with(&prefix))
+            .filter(|pod| pod.name.starts_with(&name_server_prefix))
             .filter_map(|pod| self.address(&pod.name))
             .collect();
 
         self.admin
-            .set_order_topics(&name_servers, &scaling.orders)
+            .set_order_topics(&name_servers, &scaling.order_topics)
             .await
             .map_err(|e| {
                 format!("the name servers have not accepted the new queues of order topics: {e}")
             })
     }
 
-    /// Publishes the listeners' addresses to the name servers. Returns a message about the first
-    /// address that is still missing or could not be published.
+    /// Publishes the listeners' external addresses to the name servers. Returns a message about the
+    /// first address that Kubernetes has not assigned yet or, failing that, about the first name
+    /// server that has not accepted the addresses.
     async fn publish_external_addresses(&self) -> Option<String> {
         if self.plan.cluster.listeners.is_empty() {
             return None;
@@ -202,11 +215,11 @@ impl ReconcilePlanExecutor<'_> {
         }
     }
 
-    /// Sets config keys in running brokers. If one broker rejects its keys, the others are still
-    /// updated.
+    /// Sets config keys in running brokers, and adds an event or a refusal to `report` for each
+    /// broker. If one broker refuses its keys, the others are still updated.
     async fn configure(&self, report: &mut PlanExecutionReport) {
         let namespace = &self.plan.cluster.namespace;
-        for BrokerConfigUpdate { pod, changes } in &self.plan.configure {
+        for BrokerConfigUpdate { pod, changes } in &self.plan.config_updates {
             let Some(broker) = self.address(pod) else {
                 continue;
             };

@@ -21,7 +21,8 @@ pub(super) struct MetadataInventoryCache(
 type MetadataVersions = (DataVersion, DataVersion);
 
 impl MetadataInventoryCache {
-    /// Returns the current inventory of a broker, or `None` if the broker does not respond.
+    /// Returns the current inventory of a broker, or `None` if the broker does not respond. Only
+    /// the tables that have changed since the last call are transferred.
     pub(super) async fn fetch(
         &self,
         admin: &AdminClient,
@@ -29,24 +30,24 @@ impl MetadataInventoryCache {
     ) -> Option<Arc<BrokerMetadataInventory>> {
         let cached = self.0.lock().ok()?.get(broker).cloned();
         let cached_versions = cached.as_ref().map(|(versions, _)| *versions);
+        let (topics_version, groups_version) = cached_versions.unzip();
 
-        // Each of these requests returns a table only if its version has changed.
-        let topics = admin
-            .user_topics(broker, cached_versions.map(|v| v.0))
+        // Each of these requests returns `None` if the table still has the cached version.
+        let changed_topics = admin.user_topics(broker, topics_version).await.ok()?;
+        let changed_groups = admin
+            .changed_subscription_groups(broker, groups_version)
             .await
             .ok()?;
-        let groups = admin
-            .changed_subscription_groups(broker, cached_versions.map(|v| v.1))
-            .await
-            .ok()?;
-        let mut inventory = match (&cached, &topics, &groups) {
+
+        let mut inventory = match (&cached, &changed_topics, &changed_groups) {
             (Some((_, previous)), None, None) => return Some(Arc::clone(previous)),
             (Some((_, previous)), ..) => BrokerMetadataInventory::clone(previous),
             (None, ..) => BrokerMetadataInventory::default(),
         };
 
+        // Replace the parts of the inventory whose tables have changed.
         let mut versions = cached_versions.unwrap_or_default();
-        if let Some(table) = topics {
+        if let Some(table) = changed_topics {
             versions.0 = table.data_version;
             inventory.topics = table
                 .topic_config_table
@@ -54,7 +55,7 @@ impl MetadataInventoryCache {
                 .map(|(name, config)| (name, TopicSummary::from(&config)))
                 .collect();
         }
-        if let Some(table) = groups {
+        if let Some(table) = changed_groups {
             versions.1 = table.data_version;
             inventory.consumer_groups = table.subscription_group_table.into_keys().collect();
         }
@@ -76,10 +77,14 @@ pub(super) async fn add_users(
     admin: &AdminClient,
     broker: &str,
 ) -> Option<Arc<BrokerMetadataInventory>> {
+    // Our client signs its requests exactly if the cluster has users.
     if admin.client().signs() {
         let users = admin.users(broker, "").await.ok()?.into_iter();
         Arc::make_mut(&mut inventory).users = users
-            .map(|user| (user.username, user.password.as_deref() != Some("")))
+            .map(|user| {
+                let has_password = user.password.as_deref() != Some("");
+                (user.username, has_password)
+            })
             .collect();
     }
     Some(inventory)

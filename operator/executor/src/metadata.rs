@@ -88,8 +88,10 @@ pub trait MetadataAdmin: Send + Sync + 'static {
 #[derive(Debug, PartialEq, Eq)]
 pub struct MetadataTableVersions(Vec<DataVersion>);
 
-/// Asks all available masters for the version of a table. Returns `None` if any of them fails or
-/// reports no version.
+/// Asks all available masters for the version of their table of this kind. Returns `None` if any of
+/// them fails or reports no version.
+///
+/// `masters` has, for each broker group, the address of its master or the reason why it has none.
 pub async fn versions(
     admin: &dyn MetadataAdmin,
     kind: MetadataResourceKind,
@@ -103,12 +105,14 @@ pub async fn versions(
     table_versions.map(MetadataTableVersions)
 }
 
-/// Reads the rows with `names` from the broker group `name`. `master` is the address of the group's
-/// master, or the reason why it has none.
+/// Reads the rows with `names` from the broker group `group`. For each topic in `declared` that is
+/// to lose queues, also reads how many of its queues still have messages.
+///
+/// `master` is the address of the group's master, or the reason why it has none.
 pub async fn read_group(
     admin: &dyn MetadataAdmin,
     kind: MetadataResourceKind,
-    name: &str,
+    group: &str,
     master: &Result<&str, String>,
     declared: &[DesiredMetadata],
     names: &BTreeSet<String>,
@@ -117,30 +121,32 @@ pub async fn read_group(
         Ok(address) => admin
             .table(address, kind, names)
             .await
-            .map_err(|error| format!("{name} did not answer: {error}")),
+            .map_err(|error| format!("{group} did not answer: {error}")),
         Err(why) => Err(why.clone()),
     };
 
-    let mut in_use = BTreeMap::new();
+    let mut queues_in_use = BTreeMap::new();
     if let (MetadataResourceKind::Topic, Ok(address), Ok(table)) = (kind, master, &table) {
         for topic in topics::shrinking(declared, table) {
-            // If the request fails, the topic keeps its queues.
+            // If the request fails, the topic gets no entry, and the plan then removes none of its
+            // queues.
             if let Ok(queues) = admin.queues_in_use(address, &topic).await {
-                in_use.insert(topic, queues);
+                queues_in_use.insert(topic, queues);
             }
         }
     }
 
     BrokerGroupMetadata {
-        in_use,
-        ..BrokerGroupMetadata::new(name, table)
+        queues_in_use,
+        ..BrokerGroupMetadata::new(group, table)
     }
 }
 
-/// Applies the changes of one broker in batches.
+/// Applies the changes of one broker in batches, and returns the changes that failed.
 ///
-/// A rejected batch is bisected until the offending change is found. After any other failure, such
-/// as a lost connection, the remaining batches fail without being sent.
+/// If the broker refuses a batch, the batch is bisected until the offending change is found. Any
+/// other failure, such as a lost connection, is fatal: the remaining batches fail without being
+/// sent.
 async fn apply_to_broker(
     admin: &dyn MetadataAdmin,
     kind: MetadataResourceKind,
@@ -150,6 +156,8 @@ async fn apply_to_broker(
 ) -> MetadataChangeFailures {
     let mut failures = MetadataChangeFailures::new();
     let mut fatal_failure: Option<MetadataChangeFailure> = None;
+
+    // Users cannot be written atomically in one request, so each is a batch of its own.
     let batch_size = match kind {
         MetadataResourceKind::User => 1,
         MetadataResourceKind::Topic | MetadataResourceKind::ConsumerGroup => BATCH_SIZE,
@@ -162,6 +170,7 @@ async fn apply_to_broker(
             Some(failure) => Err(failure.clone()),
             None => admin.change(broker, batch).await,
         };
+
         match result {
             Ok(()) => {
                 for change in batch {
@@ -176,10 +185,12 @@ async fn apply_to_broker(
                 }
             }
             Err(failure) if failure.refused && batch.len() > 1 => {
+                // Retry both halves, the first one first.
                 let (first, second) = batch.split_at(batch.len() / 2);
                 batches.extend([second, first]);
             }
             Err(failure) => {
+                // Either the one offending change has been found, or the failure is fatal.
                 for change in batch {
                     failures.insert(
                         (change.broker.clone(), change.name.clone()),
@@ -195,7 +206,8 @@ async fn apply_to_broker(
     failures
 }
 
-/// Applies the changes of a plan to all masters concurrently.
+/// Applies the changes of a plan to all available masters concurrently, and returns the changes
+/// that failed. Groups without a master are skipped.
 pub async fn apply_changes(
     admin: &dyn MetadataAdmin,
     kind: MetadataResourceKind,
@@ -294,24 +306,29 @@ impl RemotingMetadataAdmin {
         }
     }
 
-    /// Writes users one at a time, and topics and consumer groups in one request each.
+    /// Applies `changes` to a broker. Each user is written separately. All topics go into one
+    /// request, and so do all consumer groups.
     async fn write(&self, broker: &str, changes: &[PlannedMetadataChange]) -> admin::Result<()> {
         let mut topic_config_list = Vec::new();
         let mut group_config_list = Vec::new();
         for change in changes {
             let before = change.before.as_ref();
+
+            // Brokers expect attributes as a patch (`+key`, `-key`) against the ones that they
+            // have.
             let no_attributes = BTreeMap::new();
             let old_attributes = before.and_then(BrokerMetadataEntry::attributes);
-            let patch = |new| attribute_patch(old_attributes.unwrap_or(&no_attributes), new);
+            let patch_attributes =
+                |new| attribute_patch(old_attributes.unwrap_or(&no_attributes), new);
 
             match &change.after {
                 BrokerMetadataEntry::Topic(topic) => topic_config_list.push(TopicConfig {
-                    attributes: patch(&topic.attributes),
+                    attributes: patch_attributes(&topic.attributes),
                     ..topic.clone()
                 }),
                 BrokerMetadataEntry::ConsumerGroup(group) => {
                     group_config_list.push(SubscriptionGroupConfig {
-                        attributes: patch(&group.attributes),
+                        attributes: patch_attributes(&group.attributes),
                         ..group.clone()
                     });
                 }
@@ -353,6 +370,8 @@ impl MetadataAdmin for RemotingMetadataAdmin {
             data_version: Option<DataVersion>,
         }
 
+        // Request the table's first page, with only one row. Every page carries the version of the
+        // whole table.
         let (code, start_field, limit_field) = match kind {
             MetadataResourceKind::Topic => (
                 request_code::GET_ALL_TOPIC_CONFIG,
@@ -367,11 +386,13 @@ impl MetadataAdmin for RemotingMetadataAdmin {
             MetadataResourceKind::User => return Ok(None),
         };
 
-        // Every page carries the version, so the smallest one is enough.
-        let one_row = RemotingCommand::request(code)
+        let first_row_request = RemotingCommand::request(code)
             .with_ext(start_field, "0")
             .with_ext(limit_field, "1");
-        Ok(self.json::<TablePage>(broker, one_row).await?.data_version)
+        Ok(self
+            .json::<TablePage>(broker, first_row_request)
+            .await?
+            .data_version)
     }
 
     async fn table(
@@ -383,6 +404,7 @@ impl MetadataAdmin for RemotingMetadataAdmin {
         Ok(match kind {
             MetadataResourceKind::User => users::read(&self.admin, broker, names).await?,
             _ if names.len() <= MAX_SINGLE_READS => {
+                // For a few names, one request each is cheaper than reading the whole table.
                 let requests = names.iter().map(|name| self.row(broker, kind, name));
                 let rows = try_join_all(requests).await?;
                 names
@@ -424,6 +446,9 @@ impl MetadataAdmin for RemotingMetadataAdmin {
         changes: &[PlannedMetadataChange],
     ) -> Result<(), MetadataChangeFailure> {
         let result = self.write(broker, changes).await;
+
+        // A failure is `refused` only if the broker objects to the changes themselves, so that a
+        // retry cannot succeed.
         result.map_err(|error| match error {
             AdminError::Refused { code, remark, .. } => MetadataChangeFailure {
                 refused: match code {
@@ -450,10 +475,12 @@ impl MetadataAdmin for RemotingMetadataAdmin {
         name: &str,
     ) -> Result<(), AdminRequestError> {
         match kind {
+            // The loop below deletes the topic, because `owned_topics` includes it.
             MetadataResourceKind::Topic => {}
             MetadataResourceKind::ConsumerGroup => {
+                let clean_offset = true;
                 self.admin
-                    .delete_subscription_group(broker, name, true)
+                    .delete_subscription_group(broker, name, clean_offset)
                     .await?
             }
             MetadataResourceKind::User => self.admin.delete_user(broker, name).await?,

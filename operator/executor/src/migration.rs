@@ -24,8 +24,8 @@ pub struct SourceToInspect {
     pub successor: Option<String>,
 }
 
-/// Returns the report of a group's old master. `admin` must use the old name servers. The error is
-/// a sentence for the cluster's status.
+/// Finds the old Apache master of a group, and returns its report. `admin` must use the old name
+/// servers. The error is a sentence for the cluster's status.
 pub(crate) async fn inspect(
     admin: &AdminClient,
     target: &SourceToInspect,
@@ -36,6 +36,9 @@ pub(crate) async fn inspect(
         .cluster_info()
         .await
         .map_err(|e| format!("the old name servers do not answer the operator: {e}"))?;
+
+    // The old master is registered with the master's id until it hands over, and with `RETIRED_ID`
+    // afterwards.
     let group = table.broker_addr_table.get(name);
     let candidates = [MASTER_ID, RETIRED_ID].map(|id| group?.broker_addrs.get(&id));
 
@@ -52,16 +55,17 @@ pub(crate) async fn inspect(
             .await
             .map_err(describe_failure)?;
 
-        // A broker with this field is one of ours, not the Apache master.
+        // Only our brokers report this version. After the handover, one of them has the master's
+        // id, so try the other candidate.
         if runtime.rocket_cluster_version.is_some() {
             continue;
         }
-        if let Some(other) = keys
+        if let Some(other_cluster) = keys
             .get("brokerClusterName")
-            .filter(|other| *other != cluster)
+            .filter(|other_cluster| *other_cluster != cluster)
         {
             return Err(format!(
-                "{address} belongs to the cluster {other}: create this RocketCluster again with that spec.clusterName"
+                "{address} belongs to the cluster {other_cluster}: create this RocketCluster again with that spec.clusterName"
             ));
         }
 
@@ -79,6 +83,8 @@ pub(crate) async fn inspect(
             metadata: None,
         };
 
+        // Between closing the old master and retiring it, check that the successor has copied all
+        // of its topics and consumer offsets.
         if let Some(successor) = &target.successor
             && source.is_closed()
             && !source.is_retired()
@@ -98,7 +104,7 @@ pub(crate) async fn inspect(
 }
 
 /// Reads all consumer offsets of a broker.
-async fn offsets(
+async fn read_offsets(
     admin: &AdminClient,
     broker: &str,
 ) -> Result<ConsumerOffsetSerializeWrapper, String> {
@@ -111,36 +117,41 @@ async fn offsets(
 }
 
 /// Describes a topic or consumer offset that the source has now, and that the successor still lacks
-/// after [`COMPARISONS`] attempts. Returns `None` if the successor has everything.
+/// after [`COMPARISONS`] attempts. Returns `None` if the successor has everything, and an error if
+/// a request fails.
 async fn missing_metadata(
     admin: &AdminClient,
     source: &str,
     successor: &str,
 ) -> Result<Option<String>, String> {
-    let topics = admin
+    let source_topics = admin
         .user_topics(source, None)
         .await
         .map_err(|e| e.to_string())?
         .unwrap_or_default()
         .topic_config_table;
-    let mut source_offsets = offsets(admin, source).await?.offset_table;
-    // Apache's broker keeps the offsets of deleted topics.
+    let mut source_offsets = read_offsets(admin, source).await?.offset_table;
+    // The keys have the form `topic@group`. Apache's broker keeps the offsets of deleted topics,
+    // which the successor does not need, so ignore those.
     source_offsets.retain(|key, _| {
         key.split_once('@')
-            .is_some_and(|(topic, _)| topics.contains_key(topic))
+            .is_some_and(|(topic, _)| source_topics.contains_key(topic))
     });
 
+    // The successor copies metadata periodically, so give it some time to catch up.
     let mut missing = None;
     for _ in 0..COMPARISONS {
         let copied_topics = admin
             .topic_configs(successor)
             .await
             .map_err(|e| e.to_string())?;
-        let copied_offsets = offsets(admin, successor).await?.offset_table;
+        let copied_offsets = read_offsets(admin, successor).await?.offset_table;
 
-        let missing_topic = topics
+        let missing_topic = source_topics
             .keys()
             .find(|name| !copied_topics.topic_config_table.contains_key(*name));
+
+        // A queue without a copied offset lags too, because `None` is less than any `Some`.
         let lagging_offsets = source_offsets.iter().find(|(key, queues)| {
             let copied_offset = |queue| copied_offsets.get(*key)?.get(queue);
             queues

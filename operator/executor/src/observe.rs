@@ -21,15 +21,19 @@ use crate::cluster_admin::{
 };
 use crate::migration::SourceToInspect;
 
-/// Asks all running servers for their reports, and stores them in `observed`.
+/// Asks all running servers for their reports, and stores them in `observed`. This includes the old
+/// masters of a migration, and the test messages that a rolling restart requires.
 pub async fn observe(
     servers: &dyn ClusterAdmin,
     cluster: &ValidatedClusterSpec,
     observed: &mut ObservedCluster,
 ) {
-    // Servers that the spec stops may have to keep running for now.
+    // The plan may postpone stopping servers that the spec removes or hibernates. Do the same in a
+    // copy of the spec, so that those servers are still queried.
     let mut cluster = cluster.clone();
     postpone_stops(&mut cluster, observed);
+
+    // Request only the optional details that scaling needs now.
     let required = required_reports(&cluster, observed);
     let mut request = InspectServersRequest {
         inventory: required.inventory,
@@ -40,11 +44,12 @@ pub async fn observe(
     };
 
     let mut full_cluster = with_existing_brokers(&cluster, observed);
-    // An error can be ignored here, because the plan reports it.
+    // Restore each group's migration stage. An error can be ignored here, because the plan reports
+    // it.
     let _ = migration::recall(&mut full_cluster, observed);
 
-    // The migration sources are read before our brokers, so that a broker that has caught up with
-    // its source is also seen to have reached the end of the source's log.
+    // Read the old masters of a migration before our brokers. In the other order, an old master's
+    // log could grow between the two reads, and a broker that has caught up would seem to lag.
     observe_sources(servers, &full_cluster, observed).await;
 
     add_targets(&mut request, &cluster, &full_cluster, observed);
@@ -64,13 +69,14 @@ fn add_targets(
     full_cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) {
-    let copies = match cluster.mode {
+    let replication_query = match cluster.mode {
         ClusterMode::DLedger => ReplicationQuery::Members,
         // A single master may still have slaves that are being removed.
         _ => ReplicationQuery::Slaves,
     };
 
     for desired in desired_pods(full_cluster) {
+        // Only a pod that has an IP and is not terminating can be queried.
         let pod = observed.pod(&desired.pod).filter(|pod| !pod.terminating);
         let Some(ip) = pod.and_then(|pod| pod.ip.as_deref()) else {
             continue;
@@ -88,7 +94,7 @@ fn add_targets(
             ClusterComponent::Broker => request.brokers.push(BrokerToInspect {
                 address: host_port(ip, port.unwrap_or(BROKER_PORT)),
                 broker_name: cluster.broker.name(desired.group),
-                copies,
+                replication_query,
                 advertised_host: names::service_host(&desired.pod, &cluster.namespace),
                 registered_address: observed
                     .broker_ips
@@ -112,8 +118,9 @@ async fn check_sends(
     cluster: &ValidatedClusterSpec,
     observed: &mut ObservedCluster,
 ) {
-    let masters = required_send_checks(cluster, observed).into_iter();
-    let checks = Vec::from_iter(masters.filter_map(|(group, pod)| {
+    // Only a broker that reports being the master can accept the test message.
+    let candidates = required_send_checks(cluster, observed).into_iter();
+    let checks = Vec::from_iter(candidates.filter_map(|(group, pod)| {
         if !is_master(&pod.server.as_ref()?.replication) {
             return None;
         }
@@ -148,6 +155,7 @@ async fn observe_sources(
         return;
     };
 
+    // The successor is the group's first broker, as long as it replicates from the old master.
     let successor = |group: i32| {
         let pod = observed.pod(&names::broker_pod(&cluster.name, group, 0))?;
         let address = host_port(pod.ip.as_ref()?, pod.port.unwrap_or(BROKER_PORT));
@@ -172,10 +180,13 @@ pub fn with_existing_brokers(
     observed: &ObservedCluster,
 ) -> ValidatedClusterSpec {
     let mut full_cluster = cluster.clone();
+
+    // Every member of the controller runs in a name server.
     if let Some(controllers) = recorded_controllers(&cluster.name, observed) {
         full_cluster.name_server.replicas = full_cluster.name_server.replicas.max(controllers);
     }
 
+    // Add the groups that still exist.
     for group in observed
         .groups()
         .filter(|group| *group < operator_core::api::MAX_GROUPS)
@@ -183,6 +194,7 @@ pub fn with_existing_brokers(
         full_cluster.broker.add_group(group);
     }
 
+    // If a group has more pods than the spec asks for, `staged` overrides its size.
     for group in full_cluster.broker.group_numbers() {
         let highest_ordinal = (0..operator_core::api::MAX_REPLICAS_PER_GROUP)
             .filter(|ordinal| {

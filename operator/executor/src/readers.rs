@@ -13,8 +13,8 @@ use protocol::{RemotingCommand, json, request_code};
 /// Maximum number of offset commits that are in flight to a broker.
 const MAX_COMMITS_IN_FLIGHT: usize = 32;
 
-/// Adds to an inventory the consumer groups that read each of its topics. Broadcasting consumers
-/// commit no offsets, so they are left out.
+/// Adds to an inventory the consumer groups that read each of its topics, which are those with a
+/// committed offset. Broadcasting consumers commit no offsets, so they are left out.
 pub(crate) async fn add_to(
     mut inventory: Arc<BrokerMetadataInventory>,
     admin: &AdminClient,
@@ -22,6 +22,9 @@ pub(crate) async fn add_to(
 ) -> admin::Result<Arc<BrokerMetadataInventory>> {
     let mut readers = TopicReaders::new();
     let mut last_key = String::new();
+
+    // The broker returns its offsets in pages, sorted by their key `topic@group`. Each request
+    // names the last key of the previous page.
     loop {
         let request = RemotingCommand::request(request_code::GET_ALL_CONSUMER_OFFSET)
             .with_ext(OFFSETS_AFTER_FIELD, last_key.as_str());
@@ -42,6 +45,8 @@ pub(crate) async fn add_to(
             }
         }
 
+        // The response names its last key if more pages follow. Stop also if that key has not
+        // advanced, because the loop would never end.
         match response.ext(OFFSETS_AFTER_FIELD) {
             Some(key) if *key > *last_key => last_key = key.to_owned(),
             _ => break,
@@ -52,8 +57,8 @@ pub(crate) async fn add_to(
     Ok(inventory)
 }
 
-/// Commits the offset of the oldest message for these consumer groups, in each queue of their
-/// topics.
+/// Registers consumer groups as readers of topics: commits for each group the offset of the oldest
+/// message, in each queue of its topics.
 pub(crate) async fn register(
     admin: &AdminClient,
     broker: &str,

@@ -10,7 +10,7 @@ use crate::error::AdminRequestError;
 /// A system topic that every broker has, that clients may send to, and that nobody has to consume.
 const TOPIC: &str = "BenchmarkTest";
 const PRODUCER_GROUP: &str = "SELF_TEST_P_GROUP";
-/// How often to try reading the message. With failover, an asynchronous master makes a message
+/// How many times to try reading the message. With failover, an asynchronous master makes a message
 /// visible only once its slaves have it.
 const READ_ATTEMPTS: u32 = 20;
 const READ_PAUSE: Duration = Duration::from_millis(50);

@@ -32,9 +32,9 @@ use crate::error::{Error, KubeResultExt, is_conflict, is_invalid, is_not_found};
 
 /// Applies all objects except the console's Deployment and Ingress.
 ///
-/// Returns the names of the StatefulSets that changed, and the rejections of objects that no server
-/// needs. StatefulSets come last, because their pods need the service account, the configuration
-/// and the Services.
+/// Returns the names of the StatefulSets that changed, and the refusals of optional objects. An
+/// object is *optional* if the servers can run without it; the refusal of any other object is an
+/// error.
 pub(super) async fn apply(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -44,15 +44,15 @@ pub(super) async fn apply(
     let desired_policies = &objects.network_policies;
     let live_policies = &snapshot.network_policies;
     let policy_refusals = if snapshot.stateful_sets.is_empty() {
-        // The policies are mandatory for a new cluster, whose first pods must not start
-        // unprotected.
+        // A cluster without StatefulSets is new. Its NetworkPolicies are required, because its
+        // first pods must not start unprotected.
         apply_all(context, cluster, desired_policies, live_policies).await?;
         Vec::new()
     } else {
         apply_optional(context, cluster, desired_policies, live_policies).await?
     };
 
-    // The servers do not need the Services of the console, the gRPC bootstrap and the listeners.
+    // The Services of the console, the gRPC bootstrap and the listeners are optional.
     let optional_names =
         [names::console, names::grpc_bootstrap].map(|name| name(&cluster.name_any()));
     let is_optional = |service: &Service| {
@@ -86,6 +86,8 @@ pub(super) async fn apply(
         ),
     )?;
 
+    // StatefulSets come last, because their pods need the service account, the configuration and
+    // the Services.
     let changed_sets = apply_all(
         context,
         cluster,
@@ -97,9 +99,9 @@ pub(super) async fn apply(
     Ok((changed_sets, refusals))
 }
 
-/// Removes the Services that would open a listener, or change its type, before the cluster has the
-/// protection that the same spec demands. `has_policies` says whether all NetworkPolicies were
-/// applied.
+/// Removes from `services` those that would open a listener, or change its type, before the cluster
+/// has the NetworkPolicies, TLS and authentication that the spec demands. A later reconcile applies
+/// them. `has_policies` says whether all NetworkPolicies were applied.
 fn withhold_unprotected_listeners(
     services: &mut Vec<Service>,
     cluster: &RocketCluster,
@@ -113,7 +115,8 @@ fn withhold_unprotected_listeners(
         };
 
         let is_unchanged = open_listeners.contains(&(name, service_type));
-        // Every type includes ClusterIP, so a change to that type only restricts access.
+        // Every Service type also has a cluster IP, so changing an open listener to ClusterIP only
+        // restricts access.
         let only_restricts = service_type == "ClusterIP"
             && open_listeners
                 .iter()
@@ -137,12 +140,15 @@ fn lacks_security(cluster: &RocketCluster, observed: &ObservedCluster, listener:
     let Some(security) = &cluster.spec.security else {
         return false;
     };
+
+    // The servers cannot adopt the spec's TLS settings while its Secret is unusable.
     if observed.unusable_tls_secret.is_some() {
         return true;
     }
 
+    // Find out what the spec demands. A listener's own TLS mode overrides the cluster's.
     let enforcing = SecurityEnforcementMode::Enforcing;
-    let needs_users = security
+    let needs_authentication = security
         .authentication
         .as_ref()
         .is_some_and(|users| users.mode == enforcing);
@@ -158,28 +164,32 @@ fn lacks_security(cluster: &RocketCluster, observed: &ObservedCluster, listener:
     let needs_tls = tls_mode == Some(enforcing);
 
     observed.pods.iter().filter(|pod| !pod.ignored).any(|pod| {
+        // The pod has no TLS at all, or is less strict than the cluster-wide TLS settings.
         let lacks_tls = security.tls.as_ref().is_some_and(|tls| {
-            let admits_anybody =
+            let skips_client_certificates =
                 tls.require_client_certificates && !pod.requires_client_certificates;
             pod.tls.as_ref().is_none_or(|pod_tls| {
-                tls.mode == enforcing && (pod_tls.mode != enforcing || admits_anybody)
+                tls.mode == enforcing && (pod_tls.mode != enforcing || skips_client_certificates)
             })
         });
 
+        // The pod accepts plaintext on this listener. A listener without a setting of its own
+        // follows the pod's TLS mode.
         let admits_plaintext = pod.listener(listener).is_some_and(|pod_listener| {
             let pod_enforces_tls = pod.tls.as_ref().is_some_and(|tls| tls.mode == enforcing);
             !pod_listener.requires_tls.unwrap_or(pod_enforces_tls)
         });
 
+        // Only brokers authenticate clients.
         let is_broker = names::group_of(&pod.name).is_some();
-        let lacks_users = needs_users && is_broker && !pod.enforces_users;
+        let lacks_authentication = needs_authentication && is_broker && !pod.enforces_users;
 
-        lacks_tls || (needs_tls && admits_plaintext) || lacks_users
+        lacks_tls || (needs_tls && admits_plaintext) || lacks_authentication
     })
 }
 
-/// Applies objects that the servers can run without. A rejected object blocks nothing else; the
-/// rejections are returned.
+/// Applies objects that the servers can run without. If Kubernetes refuses an object permanently,
+/// the others are still applied, and the refusal is returned. A transient failure is an error.
 async fn apply_optional<K: ManagedResource>(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -257,8 +267,10 @@ where
         .await
 }
 
-/// Applies an object, unless neither it nor the live object has changed since the last apply.
-/// Returns its name if the live object has changed as a result.
+/// Applies an object with server-side apply, and reverts manual changes to it. Returns its name if
+/// the live object has changed as a result.
+///
+/// Nothing is sent if neither the desired nor the live object has changed since the last apply.
 async fn apply_one<K>(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -270,17 +282,19 @@ where
 {
     let api = api::<K>(context, cluster);
     let name = object.name_any();
-    let text = object.text();
+    let serialized = object.text();
     let key = key::<K>(cluster, &name);
     let live = live_objects.get(&name);
     let live_version = live.and_then(version);
 
     if context
         .applied
-        .is_current(&key, &text, live_version.as_deref())
+        .is_current(&key, &serialized, live_version.as_deref())
     {
         return Ok(None);
     }
+
+    // An object that is not among ours may still exist, and belong to somebody else.
     if live.is_none() {
         refuse_foreign(&api, cluster, &name).await?;
     }
@@ -288,13 +302,13 @@ where
     let params = PatchParams::apply(FIELD_MANAGER).force();
     let mut applied = match api.patch(&name, &params, &Patch::Apply(object)).await {
         // Server-side apply merges lists by key. If a user has changed the number of a port, the
-        // merged list has two ports with the same name, which is invalid. A merge patch replaces
-        // the whole list instead.
+        // merged list has two ports with the same name, which is invalid. In that case, replace the
+        // lists with a merge patch, and apply again.
         Err(error) if is_invalid(&error) && live.is_some() => {
             tracing::info!(namespace = cluster.namespace(), kind = K::NAME, name, %error, "replacing manual changes");
             let spec = serde_json::to_value(object).unwrap_or_default()["spec"].take();
             let patch = serde_json::json!({"spec": spec});
-            // If this fails, the next call fails as well and reports the error.
+            // If the merge patch fails, the apply below fails as well and reports the error.
             let _ = api
                 .patch(&name, &PatchParams::default(), &Patch::Merge(patch))
                 .await;
@@ -304,7 +318,8 @@ where
     }
     .during(|| format!("apply {} {name}", K::NAME))?;
 
-    // Also remove the valid entries that somebody else has added to our lists.
+    // Server-side apply keeps the entries that somebody else has added to our lists and maps, so
+    // remove them separately.
     if let Some(patch) = object.foreign_fields_patch(&applied) {
         applied = api
             .patch(&name, &PatchParams::default(), &Patch::Merge(&patch))
@@ -322,14 +337,15 @@ where
             "applied an object"
         );
     }
-    context.applied.insert(key, &text, new_version);
+    context.applied.insert(key, &serialized, new_version);
     Ok(has_changed.then_some(name))
 }
 
-/// Returns a version string that changes with every change of an object, except of its status.
+/// Returns a version string that changes whenever an object's spec, labels, annotations or owners
+/// change, but not when its status does.
 ///
-/// Kinds without a `generation` use their resource version. They have no status, or one that seldom
-/// changes.
+/// For kinds without a `generation`, this is the resource version. That is good enough, because
+/// they have no status, or one that seldom changes.
 fn version(meta: &ObjectMeta) -> Option<String> {
     let Some(generation) = meta.generation else {
         return meta.resource_version.clone();
@@ -378,9 +394,11 @@ async fn refuse_foreign<K: ManagedResource>(
     }
 }
 
-/// Evicts or deletes a pod, so that its StatefulSet recreates it. Does nothing if the pod is no
-/// longer the one that the plan was based on. Returns the reason if Kubernetes refuses the eviction
-/// for now.
+/// Evicts or deletes a pod, so that its StatefulSet recreates it. Returns the reason if Kubernetes
+/// refuses the eviction for now.
+///
+/// Returns `None` if the pod was removed. Also returns `None`, without doing anything, if the pod
+/// is no longer the one that the plan was based on.
 pub(super) async fn restart(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -446,8 +464,8 @@ pub(super) async fn remove_pod(
     };
 
     let result = if restart.evict {
-        // Not `Api::evict`: kube 5.0 sends the options under a name that Kubernetes does not know,
-        // so the precondition would be ignored.
+        // Build the Eviction by hand. `Api::evict` in kube 5.0 sends the delete options under a
+        // name that Kubernetes does not know, so the UID precondition would be ignored.
         let eviction = json!({
             "apiVersion": "policy/v1",
             "kind": "Eviction",
@@ -462,6 +480,7 @@ pub(super) async fn remove_pod(
         api.delete(&restart.pod, &delete_params).await.map(drop)
     };
 
+    // A conflict means that the UID precondition failed: another pod has this name now.
     match result {
         Ok(()) => Ok(PodRemovalOutcome::Done),
         Err(error) if is_not_found(&error) || is_conflict(&error) => {
@@ -553,7 +572,8 @@ pub(super) async fn prune(
     .await
 }
 
-/// Deletes the live objects of one kind that are not among `desired`.
+/// Deletes the live objects of one kind that are not among `desired`, and publishes an event for
+/// each.
 async fn prune_kind<K: ManagedResource>(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -562,9 +582,10 @@ async fn prune_kind<K: ManagedResource>(
 ) -> Result<(), Error> {
     let desired_names: BTreeSet<String> = desired.iter().map(ResourceExt::name_any).collect();
     for (name, meta) in live_objects {
-        // An object without an owner may be somebody's copy of ours.
+        let is_terminating = meta.deletion_timestamp.is_some();
+        // An object with our labels but without an owner may be a user's copy, so it is kept.
         let owners = meta.owner_references.as_deref().unwrap_or_default();
-        if desired_names.contains(name) || meta.deletion_timestamp.is_some() || owners.is_empty() {
+        if desired_names.contains(name) || is_terminating || owners.is_empty() {
             continue;
         }
 
@@ -600,6 +621,7 @@ async fn prune_kind<K: ManagedResource>(
                     )
                     .await;
             }
+            // The object is already gone, or another one has taken its name.
             Err(error) if is_not_found(&error) || is_conflict(&error) => {}
             Err(error) => return Err(error).during(|| format!("remove {} {name}", K::NAME)),
         }
@@ -651,6 +673,8 @@ impl ManagedResource for Service {
                 .collect()
         };
 
+        // In a merge patch, null removes a key from the selector, and the list of ports replaces
+        // the live one.
         let desired_selector = desired.selector.clone().unwrap_or_default();
         let stray_labels: serde_json::Map<String, Value> = live
             .selector
@@ -701,14 +725,18 @@ impl ManagedResource for Deployment {
     }
 }
 
-/// Returns a merge patch that removes the fields that somebody else has added to a pod template, if
-/// there are any. Otherwise these fields would be rolled out together with ours.
+/// Returns a merge patch that removes the fields that somebody else has added to a pod template, or
+/// `None` if there are no such fields. Otherwise they would be rolled out together with ours.
+///
+/// `meta` is the metadata of the live StatefulSet or Deployment.
 fn template_foreign_fields_patch(
     desired: &PodTemplateSpec,
     live: &PodTemplateSpec,
     meta: &ObjectMeta,
 ) -> Option<Value> {
-    // Yields the template's field trees of either the operator or all other field managers.
+    // `managedFields` has one tree for each field manager, with the fields that it has set. This
+    // yields the template's subtrees: the operator's if `of_operator`, and otherwise everybody
+    // else's.
     let field_trees = |of_operator: bool| {
         meta.managed_fields
             .iter()
@@ -720,10 +748,12 @@ fn template_foreign_fields_patch(
             })
     };
     let our_trees: Vec<&Value> = field_trees(true).collect();
-    if !field_trees(false).any(|tree| has_foreign_fields(tree, &our_trees)) {
+    let mut other_trees = field_trees(false);
+    if !other_trees.any(|tree| has_foreign_fields(tree, &our_trees)) {
         return None;
     }
 
+    // Reset the template to the desired one, but keep the annotation of `kubectl rollout restart`.
     let mut desired_json = serde_json::to_value(desired).ok()?;
     let live_json = serde_json::to_value(live).ok()?;
     let restarted_at = &live_json["metadata"]["annotations"][RESTARTED_AT];
@@ -731,6 +761,7 @@ fn template_foreign_fields_patch(
         desired_json["metadata"]["annotations"][RESTARTED_AT] = restarted_at.clone();
     }
 
+    // With the resource version, the patch fails if the object has changed in the meantime.
     Some(json!({
         "metadata": {"resourceVersion": meta.resource_version},
         "spec": {"template": merge_patch(&live_json, &desired_json)},
@@ -741,7 +772,11 @@ fn template_foreign_fields_patch(
 /// operator restarts the pods one by one.
 const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
 
-/// Whether the field tree `theirs` (from `managedFields`) has a field that is in none of `ours`.
+/// Whether the field tree `theirs` has a field that is in none of `ours`, apart from
+/// [`RESTARTED_AT`].
+///
+/// The trees come from `managedFields`: each key names a field (`f:name`) or a list item, and a
+/// leaf is an empty object.
 fn has_foreign_fields(theirs: &Value, ours: &[&Value]) -> bool {
     let Some(fields) = theirs.as_object() else {
         return false;
@@ -754,8 +789,8 @@ fn has_foreign_fields(theirs: &Value, ours: &[&Value]) -> bool {
         let our_subtrees: Vec<&Value> = ours.iter().filter_map(|tree| tree.get(name)).collect();
         let is_leaf = inner.as_object().is_none_or(serde_json::Map::is_empty);
         if is_leaf {
-            // "." stands for the list item or map itself, which is there as long as one of its
-            // fields is.
+            // The key "." stands for the enclosing list item or map itself. It is not foreign,
+            // because only the fields inside matter.
             name != "." && our_subtrees.is_empty()
         } else {
             has_foreign_fields(inner, &our_subtrees)

@@ -43,11 +43,11 @@ pub struct ReconcileContext {
     pub metrics: Arc<OperatorMetrics>,
     /// The namespaces whose RocketClusters are reconciled. An empty list means all of them.
     pub(crate) namespaces: Vec<String>,
-    /// The upgrade queue: all clusters as they were last listed, and the time of that list. The
-    /// lock is held while a cluster takes its turn.
+    /// The upgrade queue: all clusters as they were last listed, and the time of that list. A
+    /// cluster holds the lock from checking the queue until its status announces its update.
     pub(crate) fleet: tokio::sync::Mutex<Option<(Instant, Arc<[UpgradeQueueEntry]>)>>,
-    /// How long waiting clusters reuse [`Self::fleet`].
-    pub(crate) fleet_age: Duration,
+    /// How long waiting clusters reuse the list in [`Self::fleet`].
+    pub(crate) fleet_cache_ttl: Duration,
     pub(crate) applied: ServerSideApplyCache,
     /// The objects of each cluster.
     pub(crate) snapshots: ClusterSnapshotCache<CompressedClusterSnapshot>,
@@ -60,7 +60,7 @@ pub struct ReconcileContext {
     pub(crate) zones: NodeZoneCache,
     /// Limits how many clusters use the API server at the same time. A cluster that is only waiting
     /// for its servers holds no permit, so it does not delay the others.
-    slots: Semaphore,
+    api_permits: Semaphore,
     reporter: Reporter,
     /// Number of consecutive failures, by namespace and name.
     failures: Mutex<HashMap<(String, String), u32>>,
@@ -86,7 +86,7 @@ impl ReconcileContext {
             metrics,
             namespaces,
             fleet: tokio::sync::Mutex::default(),
-            fleet_age: FLEET_CACHE_TTL,
+            fleet_cache_ttl: FLEET_CACHE_TTL,
             applied: ServerSideApplyCache::default(),
             snapshots: ClusterSnapshotCache::default(),
             metadata: MetadataObjectCache::default(),
@@ -95,7 +95,7 @@ impl ReconcileContext {
             passwords: UserSecretCache::default(),
             elections: ElectionWatcher::default(),
             zones: NodeZoneCache::default(),
-            slots: Semaphore::new(CONCURRENCY),
+            api_permits: Semaphore::new(CONCURRENCY),
             reporter,
             failures: Mutex::default(),
         }
@@ -105,7 +105,7 @@ impl ReconcileContext {
     #[must_use]
     pub fn with_concurrency(self, concurrency: u16) -> Self {
         Self {
-            slots: Semaphore::new(concurrency.into()),
+            api_permits: Semaphore::new(concurrency.into()),
             ..self
         }
     }
@@ -113,7 +113,7 @@ impl ReconcileContext {
     /// Waits until the API server may be used for one more cluster.
     pub(crate) async fn acquire_permit(&self) -> Option<SemaphorePermit<'_>> {
         // This cannot fail, because the semaphore is never closed.
-        self.slots.acquire().await.ok()
+        self.api_permits.acquire().await.ok()
     }
 
     /// Publishes a Kubernetes event about an object. A failure is only logged.
@@ -174,7 +174,7 @@ pub(crate) type KubeObjectKey = (String, &'static str, String);
 
 struct LastAppliedKubeObject {
     /// Hash of the object as it was applied.
-    text: u64,
+    text_hash: u64,
     resource_version: String,
 }
 
@@ -201,7 +201,7 @@ impl ServerSideApplyCache {
             return false;
         };
         entries.get(key).is_some_and(|entry| {
-            entry.text == hash(text) && live_version == Some(entry.resource_version.as_str())
+            entry.text_hash == hash(text) && live_version == Some(entry.resource_version.as_str())
         })
     }
 
@@ -216,7 +216,7 @@ impl ServerSideApplyCache {
             Some(resource_version) => entries.insert(
                 key,
                 LastAppliedKubeObject {
-                    text: hash(text),
+                    text_hash: hash(text),
                     resource_version,
                 },
             ),

@@ -25,15 +25,15 @@ use super::snapshot::ClusterSnapshot;
 /// How often each slave is polled. A client whose send has timed out reconnects after 3 s, and an
 /// election after a silent failure takes more than 2 s.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A watch ends after this time unless a reconcile replaces it. That happens if its cluster was
-/// deleted or is invalid.
+/// A watch ends after this time unless a reconcile replaces it first. The limit matters when the
+/// cluster was deleted or is invalid, because no reconcile replaces the watch then.
 const MAX_WATCH_TIME: Duration = RESYNC_INTERVAL.saturating_mul(2);
 
 /// The watch tasks, by the namespace and name of their cluster.
 type ElectionWatchTasks = HashMap<(String, String), JoinHandle<()>>;
 
-/// Runs a watch task for each cluster with elected masters. It contains `None` while this operator
-/// is not the leader.
+/// Runs a watch task for each cluster with elected masters. The mutex holds `None` while this
+/// operator is not the leader.
 #[derive(Default)]
 pub(crate) struct ElectionWatcher(Mutex<Option<ElectionWatchTasks>>);
 
@@ -62,7 +62,7 @@ impl ElectionWatcher {
         }
 
         let watches = election_watches(plan, &snapshot.observed);
-        if watches.is_empty() || cluster.paused || plan.held {
+        if watches.is_empty() || cluster.paused || plan.is_on_hold {
             return;
         }
 
@@ -79,7 +79,8 @@ impl ElectionWatcher {
 
 /// Waits until one of the group's candidates is elected, and then points the Services at it.
 async fn watch(api: &Api<Service>, servers: &dyn ClusterAdmin, group: &ElectionWatch) {
-    // Each candidate is polled independently, because one of them may be on the lost machine.
+    // Poll each candidate independently, so that one on a failed node, whose requests time out,
+    // does not delay the others.
     let polls = group.candidates.iter().map(|candidate| {
         let address = host_port(&candidate.ip, BROKER_PORT);
         async move {

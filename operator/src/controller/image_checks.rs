@@ -20,8 +20,10 @@ pub(super) fn is_image_check(pod: &Pod) -> bool {
         .is_some_and(|component| component == IMAGE_CHECK)
 }
 
-/// Returns the state of an image check. Only our containers are considered, because one that a
-/// service mesh has injected never terminates.
+/// Returns the state of an image check. Its outcome is `None` while the check is still running.
+///
+/// Only our containers are considered, because one that a service mesh has injected never
+/// terminates.
 pub(super) fn observe(pod: &Pod) -> ObservedImageCheck {
     let statuses = pod
         .status
@@ -41,11 +43,13 @@ pub(super) fn observe(pod: &Pod) -> ObservedImageCheck {
             }),
     );
 
-    let outcome = if let Some(termination) = terminations
+    let failed_termination = terminations
         .iter()
         .flatten()
-        .find(|termination| termination.exit_code != 0)
-    {
+        .find(|termination| termination.exit_code != 0);
+    let have_all_terminated = !terminations.is_empty() && terminations.iter().all(Option::is_some);
+
+    let outcome = if let Some(termination) = failed_termination {
         let message = termination
             .message
             .as_deref()
@@ -56,9 +60,11 @@ pub(super) fn observe(pod: &Pod) -> ObservedImageCheck {
             termination.exit_code,
             message.trim()
         )))
-    } else if !terminations.is_empty() && terminations.iter().all(Option::is_some) {
+    } else if have_all_terminated {
         Some(Ok(()))
     } else {
+        // The check also fails if its pod cannot start, for example because the image cannot be
+        // pulled.
         failure_reason(pod).map(Err)
     };
 
@@ -68,8 +74,8 @@ pub(super) fn observe(pod: &Pod) -> ObservedImageCheck {
     }
 }
 
-/// Creates the image check pods of the plan, and deletes all others. Returns the reason if
-/// Kubernetes rejects one of them.
+/// Creates the image check pods of the plan, and deletes all others. If Kubernetes permanently
+/// refuses to create one, stops and returns the refusal.
 pub(super) async fn reconcile(
     context: &ReconcileContext,
     plan: &ReconcilePlan,
@@ -87,17 +93,19 @@ pub(super) async fn reconcile(
             continue;
         }
 
+        // A conflict means that the pod exists already.
         let created = match api.create(&PostParams::default(), pod).await {
             Err(error) if is_conflict(&error) => Ok(()),
             created => created.map(drop),
         };
         match created.during(|| "create it".to_owned()) {
             Err(error) if error.is_permanent() => {
-                let refusal = match plan.cluster.rollout.image_check {
+                // Unless a new image is being checked, this is the pod that could end a rollback.
+                let build_refusal = match plan.cluster.rollout.image_check {
                     Some(_) => image_check_failed,
                     None => start_check_refused,
                 };
-                return Ok(Some(refusal(pod, &error.to_string())));
+                return Ok(Some(build_refusal(pod, &error.to_string())));
             }
             created => created?,
         }

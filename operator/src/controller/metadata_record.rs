@@ -53,8 +53,9 @@ pub(super) struct RecordedNames {
 }
 
 impl RecordedNames {
-    /// Removes and returns what is recorded about the names in `scope`, or about all names if it is
-    /// `None`. All claims are always taken, because a quota counts all of them.
+    /// Removes and returns the notes and placements of the names in `scope`, or of all names if it
+    /// is `None`. The claims are taken regardless of `scope`, because checking a tenant's quota
+    /// needs all of them.
     pub(super) fn take(&mut self, scope: Option<&BTreeSet<String>>) -> Self {
         let Some(scope) = scope else {
             return std::mem::take(self);
@@ -104,6 +105,8 @@ pub(super) struct MetadataRecord {
 }
 
 impl MetadataRecord {
+    /// Reads the record of a cluster from its ConfigMap. The record is empty if there is no
+    /// ConfigMap, and it is an error if the ConfigMap lacks this cluster's label.
     pub(super) async fn read(
         context: &ReconcileContext,
         cluster: &RocketCluster,
@@ -122,14 +125,16 @@ impl MetadataRecord {
         }
 
         let owners = config_map.iter().flat_map(ResourceExt::owner_references);
-        let is_claim = |owner: &&OwnerReference| owner.kind == PersistentVolumeClaim::kind(&());
-        let volume_owners = owners.filter(is_claim).cloned().collect();
+        let is_volume_claim =
+            |owner: &&OwnerReference| owner.kind == PersistentVolumeClaim::kind(&());
+        let volume_owners = owners.filter(is_volume_claim).cloned().collect();
         let written = config_map.and_then(|map| map.data).unwrap_or_default();
         let lines = |key: &str| written.get(key).into_iter().flat_map(|text| text.lines());
 
-        // The notes of an earlier cluster are ignored: after a restore, a missing object may just
-        // not have been restored yet. The owner reference cannot identify the cluster, because
-        // restore tools rewrite it.
+        // Ignore the notes if they were recorded for an earlier cluster with this name. A note
+        // deletes a name whose object is missing, and after a restore the object may just not have
+        // been restored yet. The UID is kept in the data, because restore tools rewrite owner
+        // references.
         let is_same_cluster = written.get(CLUSTER_UID) == cluster.metadata.uid.as_ref();
         let mut record = Self::default();
         for (kind, notes_key, claims_key) in KEYS {
@@ -158,8 +163,8 @@ impl MetadataRecord {
         }
     }
 
-    /// Serializes the record. Empty lists are included, because server-side apply would keep an
-    /// omitted key that a restore tool owns.
+    /// Serializes the record. Keys with empty lists are included: if a restore tool owns a key,
+    /// omitting it from a server-side apply would leave its old value in place.
     fn data(&mut self) -> BTreeMap<String, String> {
         let mut data = BTreeMap::new();
         for (kind, notes_key, claims_key) in KEYS {
@@ -184,8 +189,8 @@ impl MetadataRecord {
     }
 
     /// Makes one volume claim of each broker group an owner of the record, so that the placements
-    /// outlive the cluster for as long as its messages do. Only a full pass looks for claims that
-    /// were replaced.
+    /// outlive the cluster for as long as its messages do. Once the record has such owners, only a
+    /// full pass lists the claims again to find replaced ones.
     pub(super) async fn follow_volumes(
         &mut self,
         context: &ReconcileContext,
@@ -200,14 +205,16 @@ impl MetadataRecord {
         let claims = first_claims(context, cluster).await?;
         let owners = Vec::from_iter(claims.values().filter_map(|claim| claim.owner_ref(&())));
         if owners.iter().any(|new| !self.volume_owners.contains(new)) {
-            // This forces the next write, which stores the new owners.
+            // Forget what was written, so that the next `write` sees a change and stores the new
+            // owners.
             self.written.clear();
         }
         self.volume_owners = owners;
         Ok(())
     }
 
-    /// Writes the ConfigMap if the record has changed.
+    /// Writes the ConfigMap if the record has changed. No ConfigMap is created for a record that
+    /// has always been empty.
     pub(super) async fn write(
         &mut self,
         context: &ReconcileContext,
@@ -220,11 +227,14 @@ impl MetadataRecord {
             return Ok(());
         }
 
+        // The cluster always owns the record. Volume claims own it too while it has placements, so
+        // that those last as long as the messages.
         let name = names::metadata_record(&cluster.name_any());
         let mut owners = Vec::from_iter(cluster.controller_owner_ref(&()));
         if !self.topics.placements.is_empty() {
             owners.extend(self.volume_owners.clone());
         }
+
         // The managed-by label is omitted, so that the RocketCluster controller does not treat the
         // ConfigMap as one of its own objects.
         let map = json!({

@@ -100,13 +100,15 @@ async fn run_per_namespace<'a, F: Future<Output = ()>>(
     future::join_all(namespaces.iter().map(|n| controller(Some(n)))).await;
 }
 
-/// Runs the controller of one namespace, or of all, until `shutdown` is cancelled.
+/// Runs the controller of one namespace, or of all, until `shutdown` is cancelled. A cluster is
+/// reconciled when it changes, and when any object with its label does.
 async fn controller(
     context: Arc<ReconcileContext>,
     namespace: Option<&str>,
     shutdown: CancellationToken,
 ) {
-    let managed = watcher::Config::default().labels(&format!("{LABEL_MANAGED_BY}={MANAGED_BY}"));
+    let managed_objects =
+        watcher::Config::default().labels(&format!("{LABEL_MANAGED_BY}={MANAGED_BY}"));
     let metrics = context.metrics.clone();
 
     new_controller::<RocketClusterParseResult>(&context, namespace)
@@ -115,47 +117,47 @@ async fn controller(
         .with_config(Config::default().debounce(DEBOUNCE))
         .watches(
             api::<PartialObjectMeta<StatefulSet>>(&context, namespace),
-            managed.clone(),
+            managed_objects.clone(),
             map_to_cluster(&context),
         )
         .watches(
             api::<PartialObjectMeta<Service>>(&context, namespace),
-            managed.clone(),
+            managed_objects.clone(),
             map_to_cluster(&context),
         )
         .watches(
             api::<PartialObjectMeta<ConfigMap>>(&context, namespace),
-            managed.clone(),
+            managed_objects.clone(),
             map_to_cluster(&context),
         )
         .watches(
             api::<PartialObjectMeta<ServiceAccount>>(&context, namespace),
-            managed.clone(),
+            managed_objects.clone(),
             map_to_cluster(&context),
         )
         .watches(
             api::<PartialObjectMeta<PodDisruptionBudget>>(&context, namespace),
-            managed.clone(),
+            managed_objects.clone(),
             map_to_cluster(&context),
         )
         .watches(
             api::<PartialObjectMeta<NetworkPolicy>>(&context, namespace),
-            managed.clone(),
+            managed_objects.clone(),
             map_to_cluster(&context),
         )
         .watches(
             api::<PartialObjectMeta<Deployment>>(&context, namespace),
-            managed.clone(),
+            managed_objects.clone(),
             map_to_cluster(&context),
         )
         .watches(
             api::<PartialObjectMeta<Ingress>>(&context, namespace),
-            managed.clone(),
+            managed_objects.clone(),
             map_to_cluster(&context),
         )
         .watches(
             api::<PartialObjectMeta<Pod>>(&context, namespace),
-            managed,
+            managed_objects,
             map_to_cluster(&context),
         )
         .watches(
@@ -174,8 +176,8 @@ async fn controller(
             match result {
                 // The error policy has already logged errors of reconciles.
                 Ok(_) | Err(ControllerError::ReconcilerFailed(..)) => {}
-                // The cluster was deleted. Its objects are deleted after it, and each deletion
-                // leads here.
+                // The cluster was deleted, so drop its metrics. This case occurs because its
+                // objects are deleted after it, and each of those deletions triggers a reconcile.
                 Err(ControllerError::ObjectNotFound(cluster_ref)) => {
                     metrics.remove_cluster(
                         cluster_ref.namespace.as_deref().unwrap_or_default(),
@@ -253,13 +255,14 @@ pub async fn reconcile(
     result
 }
 
-/// Runs the stages of one reconcile, which the module's documentation lists.
+/// Runs the stages of one reconcile: validate, observe, plan, execute, and write the status.
+/// Returns when to reconcile the cluster again.
 async fn reconcile_cluster(
     object: &RocketClusterParseResult,
     context: &ReconcileContext,
 ) -> Result<Action, Error> {
-    // Kubernetes deletes the objects because of their owner references. The operator has nothing to
-    // do.
+    // A cluster that is being deleted needs no cleanup: Kubernetes deletes its objects because of
+    // their owner references.
     if object.meta().deletion_timestamp.is_some() {
         let namespace = object.namespace().unwrap_or_default();
         context
@@ -268,6 +271,7 @@ async fn reconcile_cluster(
         return Ok(Action::await_change());
     }
 
+    // An unreadable or invalid spec is only reported in the status.
     let Ok(cluster) = &object.0 else {
         status::write_unreadable(context, object).await;
         return Ok(Action::requeue(INVALID_REQUEUE_INTERVAL));
@@ -280,6 +284,8 @@ async fn reconcile_cluster(
         }
     };
 
+    // If the cached objects show that nothing has to change, `observe` also returns the plan.
+    // Otherwise the objects were just read, and still lack the warnings about their pods.
     let (mut snapshot, cached_plan) = match observe(context, cluster, &validated).await {
         Ok(observation) => observation,
         Err(error) => return report_failure(context, cluster, None, error).await,
@@ -290,22 +296,29 @@ async fn reconcile_cluster(
     }
 
     let mut plan = cached_plan.unwrap_or_else(|| plan(&validated, &snapshot.observed));
+
+    // The changes that a new operator version brings are planned only once it is this cluster's
+    // turn in the upgrade queue.
     if let Some(update) = plan.update.clone() {
         match upgrade_queue::try_start(context, cluster, &plan, update).await {
             // It is this cluster's turn, so plan again with the update.
             Ok(None) => {
-                snapshot.observed.takes_update = true;
+                snapshot.observed.may_apply_update = true;
                 plan = operator_core::plan::plan(&validated, &snapshot.observed);
             }
+            // The update has to wait. Keep the reason for the status.
             Ok(blocked_update) => plan.update = blocked_update,
             Err(error) => return report_failure(context, cluster, None, error).await,
         }
     }
 
+    // Point the Services of unavailable brokers at other members of their groups, and watch for
+    // elections until the next reconcile.
     lend_services(&mut plan, &snapshot.observed);
     context.elections.renew(&context.client, &plan, &snapshot);
 
-    if !plan.cluster.paused && !plan.held {
+    // A cluster that is paused or on hold gets only its status.
+    if !plan.cluster.paused && !plan.is_on_hold {
         match execute(context, cluster, &plan, &snapshot).await {
             Ok(report) => merge_report(&mut plan, report),
             Err(error) => {
@@ -336,7 +349,7 @@ async fn add_pod_warnings(
     let store_events = |cached: &mut CompressedClusterSnapshot| cached.events = events;
     context
         .snapshots
-        .complete(&validated.namespace, &validated.name, store_events);
+        .modify(&validated.namespace, &validated.name, store_events);
 }
 
 /// Adds the outcome of executing a plan to that plan, from which the status is derived.
@@ -369,7 +382,8 @@ async fn observe(
 }
 
 /// Queries the servers, and plans from the cached objects. Returns `None` if the objects have to be
-/// read again, which is always so before anything is changed.
+/// read again: if none are cached, if the spec is new, if the plan would change anything, or if the
+/// plan waits for something and the cache is no longer fresh.
 async fn observe_cached(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -379,17 +393,18 @@ async fn observe_cached(
     let name = &validated.name;
     let status = cluster.status.as_ref();
 
-    // A new spec may need Secrets that do not exist yet.
+    // A new spec may need Secrets that do not exist yet, and only `read_snapshot` creates them.
     if status.and_then(|s| s.observed_generation) != cluster.metadata.generation {
         return None;
     }
 
     let mut snapshot = context.snapshots.get(namespace, name)?.unpack(validated)?;
-    snapshot.observed.rolls = reports_rolling(status);
+    snapshot.observed.is_rolling = reports_rolling(status);
     operator_executor::observe(&*snapshot.servers, validated, &mut snapshot.observed).await;
     let plan = plan(validated, &snapshot.observed);
 
-    // Whatever the plan waits for may have happened without a watch reporting it.
+    // Whatever the plan waits for may have happened without a watch reporting it, so a waiting plan
+    // trusts the cache only for a short time.
     let age = context.snapshots.age(namespace, name);
     let is_fresh = plan.waiting.is_empty() || age.is_some_and(|age| age < STALLED_REQUEUE_INTERVAL);
     (is_noop(&plan) && is_fresh).then_some((snapshot, plan))
@@ -405,20 +420,28 @@ async fn read_snapshot(
     let namespace = &validated.namespace;
     let name = &validated.name;
 
+    // The change count is taken before the read, so that the cache can reject the snapshot if an
+    // object changes in the meantime.
     let permit = context.acquire_permit().await;
     let change_count = context.snapshots.change_count(namespace, name);
     let live_objects = snapshot::read(context, validated).await?;
     // Without watches there is no change count, and nothing is cached.
-    let packed = change_count.and_then(|_| live_objects.pack());
+    let packed = if change_count.is_some() {
+        live_objects.pack()
+    } else {
+        None
+    };
     let mut snapshot = live_objects.into_snapshot(validated, &context.admin);
-    snapshot.observed.rolls = reports_rolling(cluster.status.as_ref());
+    snapshot.observed.is_rolling = reports_rolling(cluster.status.as_ref());
 
+    // Reconcile the Secrets, and get a client with the credentials that the servers require.
     let desired_secret = validated.security.tls.as_ref().map(|tls| &tls.secret);
     let admin_result =
         secrets::cluster_admin(context, cluster, validated, &snapshot.observed).await;
     snapshot.servers = match admin_result {
-        // If the spec's TLS Secret is unusable, the plan keeps TLS as it is. The second attempt
-        // fails too if the servers already use that Secret.
+        // The TLS Secret that the spec names is unusable. Record that, so that the servers keep
+        // their current TLS settings, and try again with those. This fails too if the servers
+        // already use that Secret.
         Err(error) if matches!(&error, Error::Secret { name, .. } if Some(name) == desired_secret) =>
         {
             snapshot.observed.unusable_tls_secret = Some(error.to_string());
@@ -429,7 +452,7 @@ async fn read_snapshot(
     drop(permit);
 
     if snapshot.observed.unusable_tls_secret.is_some() {
-        // Secrets are not watched, so the next reconcile has to read this one again.
+        // Cache nothing. Secrets are not watched, so only another read can notice a repair.
         context.snapshots.invalidate(namespace, name);
     } else if let Some(packed) = packed {
         let compressed = CompressedClusterSnapshot::new(packed, &snapshot.servers);
@@ -447,8 +470,8 @@ fn is_noop(plan: &ReconcilePlan) -> bool {
         && plan.disruption.is_none()
         && plan.scaling.is_converged()
         && plan.migration.is_converged()
-        && plan.configure.is_empty()
-        && plan.grow.is_empty()
+        && plan.config_updates.is_empty()
+        && plan.volume_expansions.is_empty()
         && plan.claim_updates.is_empty()
         && plan.update.is_none()
         && plan.image_checks.is_empty()
@@ -464,8 +487,8 @@ async fn execute(
 ) -> Result<PlanExecutionReport, Error> {
     let observed = &snapshot.observed;
 
-    // Claims are updated first, because a claim is deleted with its pod only if the cluster is no
-    // longer its owner.
+    // Update the volume claims before anything is scaled down. Kubernetes deletes a claim with its
+    // pod only once the cluster is no longer an owner of the claim.
     let claim_refusal = volumes::update_claims(context, cluster, &plan.claim_updates).await?;
     let (changed_sets, object_refusals) =
         apply::apply(context, cluster, &plan.objects, snapshot).await?;
@@ -492,11 +515,13 @@ async fn execute(
             .await;
     }
 
+    // Restart pods, and only then delete the objects that are no longer needed.
     restart_pods(context, cluster, plan, &changed_sets, &mut report).await?;
     let image_refusal = image_checks::reconcile(context, plan, observed).await?;
     report.refusals.extend(image_refusal);
     apply::prune(context, cluster, &plan.objects, snapshot).await?;
 
+    // Maintain the volumes.
     let expansion = volumes::expand(context, cluster, plan, observed).await?;
     report
         .waiting
@@ -506,8 +531,8 @@ async fn execute(
     let label_refusal = volumes::label(context, cluster, observed).await?;
     report.refusals.extend(label_refusal);
 
-    // The console comes last, so that nothing else has to wait for the user if it is rejected, for
-    // example by an admission webhook for Ingresses.
+    // The console comes last, and a refusal of it is only reported. Otherwise, for example, an
+    // admission webhook that refuses its Ingress would block all other changes.
     match apply::console(context, cluster, &plan.objects, snapshot).await {
         Ok(changed_deployment) => {
             let pending_rollout = changed_deployment.map(|name| revision_pending_message(&name));
@@ -558,8 +583,8 @@ async fn report_failure(
     progress: Option<(&ReconcilePlan, &ObservedCluster)>,
     error: Error,
 ) -> Result<Action, Error> {
-    // Drop the cached snapshot. It was read for an earlier spec, and could hide the failure from
-    // the next reconcile.
+    // Drop the cached snapshot. It may have been read for an earlier spec, and the next reconcile
+    // could then find nothing to do and not retry the failed step.
     let namespace = cluster.namespace().unwrap_or_default();
     context
         .snapshots
@@ -571,18 +596,20 @@ async fn report_failure(
     Err(error)
 }
 
-/// Returns the time until the next reconcile after a successful one.
+/// Returns the time until the next reconcile after a successful one. It is short while a change is
+/// in progress or the cluster is near the front of the upgrade queue, and long otherwise.
 fn requeue_interval(
     plan: &ReconcilePlan,
     status: Option<&operator_core::api::RocketClusterStatus>,
 ) -> Duration {
-    let is_settled = plan.is_converged() && plan.configure.is_empty();
-    if is_settled || plan.cluster.paused || plan.held {
-        // The fewer clusters are ahead of this one in the upgrade queue, the more often it checks.
+    let is_settled = plan.is_converged() && plan.config_updates.is_empty();
+    if is_settled || plan.cluster.paused || plan.is_on_hold {
+        // Nothing is in progress. A cluster in the upgrade queue still checks for its turn, and the
+        // fewer clusters are ahead of it, the more often.
         let clusters_ahead = plan
             .update
             .as_ref()
-            .and_then(|update| update.waits.as_ref())
+            .and_then(|update| update.blocker.as_ref())
             .map_or(0, |blocker| blocker.ahead);
         return if clusters_ahead > 0 {
             REQUEUE_INTERVAL
@@ -593,7 +620,8 @@ fn requeue_interval(
         };
     }
 
-    // A change is in progress. Poll less often once any part of it has stalled.
+    // A change is in progress. Poll less often once any part of it has stalled, which means that a
+    // wait has lasted long, or that a draining group has made no progress for long.
     let wait_starts = status
         .iter()
         .flat_map(|status| &status.waiting)

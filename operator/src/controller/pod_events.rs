@@ -45,7 +45,8 @@ struct PodQuery {
     waiting_since: i64,
 }
 
-/// Returns the latest warning about each pod that is missing or has not started, by pod name.
+/// Returns the latest Kubernetes warning about each pod that is missing, has not started or is on a
+/// lost node, by pod name. At most [`MAX_QUERIED_PODS`] pods are looked up.
 pub(super) async fn latest_warnings(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -54,9 +55,11 @@ pub(super) async fn latest_warnings(
 ) -> BTreeMap<String, String> {
     let api: Api<Event> = Api::namespaced(context.client.clone(), &validated.namespace);
     let now = super::status::now().0.as_second();
-    // A group that is about to be removed needs its pods too.
+    // Include the groups that are being removed, because their pods have to run until then.
     let pods = desired_pods(&with_existing_brokers(validated, observed));
 
+    // The status lists what the cluster waits for, and since when. Look up the entries that name a
+    // pod and have lasted for a while.
     let queries: Vec<PodQuery> = cluster
         .status
         .iter()
@@ -100,8 +103,8 @@ fn warning_sources(desired: &DesiredPod, observed: &ObservedCluster) -> Option<V
                 source("PersistentVolumeClaim", claim, None),
             ])
         }
-        // The pod has started. Other warnings, such as failed probes, are normal during a slow
-        // start.
+        // The pod has started, but its server does not respond. Only a lost node is of interest;
+        // other warnings, such as failed probes, are normal during a slow start.
         Some(pod) if !pod.ready && pod.server.is_none() => {
             Some(vec![source("Pod", desired.pod.clone(), Some(NODE_LOST))])
         }
@@ -178,9 +181,11 @@ fn time(event: &Event) -> Option<Timestamp> {
         .or(creation_time)
 }
 
-/// Returns the newest message that is not older than `not_before`. A message about `pod` is
-/// preferred to one about another pod of its StatefulSet, which stops at the first pod that it
-/// cannot create.
+/// Returns the newest message that is not older than `not_before`, preferring messages that name
+/// `pod`.
+///
+/// A message about another pod is the fallback: a StatefulSet stops at the first pod that it cannot
+/// create, so that pod's failure also explains why `pod` is missing.
 fn latest_message(pod: &str, events: &[Event], not_before: i64) -> Option<String> {
     let messages = events
         .iter()

@@ -148,23 +148,26 @@ pub(super) async fn cluster_admin(
         has_changed_certificate: AtomicBool::new(false),
     };
 
-    let Some(identity) = secrets.identity(observed).await? else {
+    // Without credentials, the shared plain client is used.
+    let Some(credentials) = secrets.operator_credentials(observed).await? else {
         context.clients.insert(namespace, name, None);
         return Ok(Arc::clone(&context.admin));
     };
 
-    // The credentials stay valid after one renewal step, and the next reconcile reads them again.
-    secrets.renew_authority(&identity, observed).await?;
+    // This may take one step of a CA renewal. The credentials that were just read remain valid
+    // after one step, and the next reconcile reads the new ones.
+    secrets.renew_authority(&credentials, observed).await?;
 
+    // Reuse the cached client, with its connections, as long as the credentials are the same.
     let cached = context.clients.get(namespace, name);
-    let client = match cached.filter(|(cached_identity, _)| *cached_identity == identity) {
+    let client = match cached.filter(|(cached_credentials, _)| *cached_credentials == credentials) {
         Some((_, client)) => client,
         None => {
-            let client = connect(&identity).map_err(|error| {
+            let client = connect(&credentials).map_err(|error| {
                 let tls = effective_security(validated, observed).tls;
                 unusable(&tls.map(|tls| tls.secret).unwrap_or_default(), &error)
             })?;
-            let entry = Some((identity, client.clone()));
+            let entry = Some((credentials, client.clone()));
             context.clients.insert(namespace, name, entry);
             client
         }
@@ -223,11 +226,13 @@ struct SecretReconciler<'a> {
 impl SecretReconciler<'_> {
     /// Returns the operator's credentials for this cluster. Returns `None` if the cluster has
     /// neither users nor TLS, or if it is paused and has no Secrets yet.
-    async fn identity(
+    async fn operator_credentials(
         &self,
         observed: &ObservedCluster,
     ) -> Result<Option<OperatorClientCredentials>, Error> {
         let settings = effective_security(self.validated, observed);
+
+        // Without authentication, the brokers' passwords no longer have to be remembered.
         if settings.authentication.is_none() {
             let namespace = &self.validated.namespace;
             let cluster = &self.validated.name;
@@ -237,8 +242,9 @@ impl SecretReconciler<'_> {
             return Ok(None);
         }
 
+        // Each lookup below returns `None` only if its Secret is missing and the cluster is paused.
         let user = match settings.authentication {
-            Some(_) => match self.users(settings.signs).await? {
+            Some(_) => match self.ensure_users(settings.password_rotation).await? {
                 Some(user) => Some(user),
                 None => return Ok(None),
             },
@@ -276,7 +282,8 @@ impl SecretReconciler<'_> {
                 .map(|(a, b)| format!("{a}\n{b}"));
         }
 
-        if !tls.checks {
+        // Without a CA, the operator does not verify the servers' certificates.
+        if !tls.verifies_peers {
             bundle.ca_certificate = None;
         }
         Ok(Some(bundle))
@@ -305,9 +312,15 @@ impl SecretReconciler<'_> {
     }
 
     /// Ensures that the admin's and the brokers' Secrets exist, and returns the name and password
-    /// of the internal user that the brokers, the console and the operator share. During a password
-    /// rotation, the brokers know both the old and the new user.
-    async fn users(&self, rotation: PasswordRotation) -> Result<Option<(String, String)>, Error> {
+    /// of the internal user that the brokers, the console and the operator share. Returns `None` if
+    /// a Secret is missing and the cluster is paused.
+    ///
+    /// During a password rotation, the brokers know both the old and the new user, so both Secrets
+    /// are needed.
+    async fn ensure_users(
+        &self,
+        rotation: PasswordRotation,
+    ) -> Result<Option<(String, String)>, Error> {
         let admin_secret = names::admin_secret(&self.validated.name);
         let generate = || Ok(security::user(security::ADMIN, random()?));
         let Some(admin) = self.ensure(&admin_secret, BASIC, generate).await? else {
@@ -315,18 +328,23 @@ impl SecretReconciler<'_> {
         };
         check_user(&admin_secret, &admin)?;
 
-        if let Some(other_number) = rotation.knows {
+        if let Some(other_number) = rotation.also_accepts {
             self.ensure_broker_secret(other_number, &admin).await?;
         }
-        let internal = self.ensure_broker_secret(rotation.with, &admin).await?;
+        let internal = self
+            .ensure_broker_secret(rotation.signs_with, &admin)
+            .await?;
         Ok(internal.map(|internal| {
             let text = |key: &str| internal.get(key).cloned().unwrap_or_default();
             (text(security::USERNAME), text(security::PASSWORD))
         }))
     }
 
-    /// Ensures that the brokers' Secret with this number exists, and returns its content. The
-    /// Secret also contains the initial user, `admin`.
+    /// Ensures that the brokers' Secret for the password generation `number` exists, and returns
+    /// its content. Returns `None` if it is missing and the cluster is paused.
+    ///
+    /// The Secret holds the internal user of that generation, and a copy of the initial user,
+    /// `admin`.
     async fn ensure_broker_secret(
         &self,
         number: i32,
@@ -338,8 +356,8 @@ impl SecretReconciler<'_> {
         let namespace = &self.validated.namespace;
         let passwords = &self.context.broker_passwords;
 
-        // Running brokers know only the password with which they started, so a deleted Secret is
-        // recreated with the same one.
+        // Running brokers know only the password with which they started. If the Secret was
+        // deleted, recreate it with the remembered password; otherwise generate one.
         let generate = || {
             let credentials = match passwords.get(namespace, cluster, number) {
                 Some(password) => SecretData::from([
@@ -356,6 +374,7 @@ impl SecretReconciler<'_> {
         check_user(&name, &data)?;
         passwords.insert(namespace, cluster, number, data.get(security::PASSWORD));
 
+        // Keep the copy of the initial user up to date.
         let desired_data = security::broker_secret_data(&data, admin);
         if desired_data != data && !self.validated.paused {
             self.change(&name, &desired_data).await?;
@@ -384,7 +403,7 @@ impl SecretReconciler<'_> {
     async fn ensure(
         &self,
         name: &str,
-        kind: &str,
+        secret_type: &str,
         generate: impl FnOnce() -> Result<SecretData, Error>,
     ) -> Result<Option<SecretData>, Error> {
         let existing = self
@@ -407,7 +426,7 @@ impl SecretReconciler<'_> {
             owner_references: Some(self.owners()),
             ..ObjectMeta::default()
         };
-        create(&self.api, metadata, kind, generate()?)
+        create(&self.api, metadata, secret_type, generate()?)
             .await
             .map(Some)
     }
@@ -427,6 +446,8 @@ impl SecretReconciler<'_> {
         let label = |key: &str| secret.labels().get(key).map(String::as_str);
         let is_ours = label(LABEL_CLUSTER) == Some(self.validated.name.as_str())
             && label(LABEL_MANAGED_BY) == Some(MANAGED_BY);
+
+        // Replace only the references to RocketClusters, and keep all other owners.
         let kind = RocketCluster::kind(&());
         let others = secret.owner_references().iter().filter(|o| o.kind != kind);
         let owners: Vec<OwnerReference> = others.cloned().chain(self.owners()).collect();
@@ -512,13 +533,13 @@ pub(super) async fn read(api: &Api<Secret>, name: &str) -> Result<Option<SecretD
 pub(super) async fn create(
     api: &Api<Secret>,
     metadata: ObjectMeta,
-    kind: &str,
+    secret_type: &str,
     data: SecretData,
 ) -> Result<SecretData, Error> {
     let name = metadata.name.clone().unwrap_or_default();
     let secret = Secret {
         metadata,
-        type_: Some(kind.to_owned()),
+        type_: Some(secret_type.to_owned()),
         data: Some(bytes(&data)),
         ..Secret::default()
     };

@@ -116,7 +116,7 @@ impl CompressedClusterSnapshot {
     }
 }
 
-/// Reads the cluster's objects.
+/// Reads the cluster's objects from the API server. Of some kinds, only the metadata is needed.
 pub(super) async fn read(
     context: &ReconcileContext,
     cluster: &ValidatedClusterSpec,
@@ -138,21 +138,22 @@ pub(super) async fn read(
         mut pods,
         mut claims,
     ) = futures::try_join!(
-        metadata::<ServiceAccount>(context, cluster),
+        list_owned_metadata::<ServiceAccount>(context, cluster),
         list::<ConfigMap>(context, cluster, &by_cluster),
-        metadata::<PodDisruptionBudget>(context, cluster),
-        metadata::<NetworkPolicy>(context, cluster),
+        list_owned_metadata::<PodDisruptionBudget>(context, cluster),
+        list_owned_metadata::<NetworkPolicy>(context, cluster),
         list::<Service>(context, cluster, &managed),
         list::<StatefulSet>(context, cluster, &managed),
         list::<Deployment>(context, cluster, &managed),
-        metadata::<Ingress>(context, cluster),
+        list_owned_metadata::<Ingress>(context, cluster),
         list::<Pod>(context, cluster, &managed),
         list::<PersistentVolumeClaim>(context, cluster, &by_cluster),
     )?;
 
     add_unlabeled_claims(context, cluster, &stateful_sets, &pods, &mut claims).await?;
 
-    // The metadata record is read here, but it is not one of the managed ConfigMaps.
+    // Take the placements of ordered topics from the metadata record. Then drop the record, which
+    // lacks the managed-by label, so that it is not treated as one of the managed ConfigMaps.
     let record = config_maps
         .iter()
         .find(|map| map.name_any() == names::metadata_record(&cluster.name));
@@ -179,7 +180,8 @@ pub(super) async fn read(
     })
 }
 
-/// Adds the claims that a user has created for the servers, and that do not have our label yet.
+/// Adds to `claims` those that a user has created for the servers, and that do not have our label
+/// yet. A list by label misses them, so they are read by name.
 async fn add_unlabeled_claims(
     context: &ReconcileContext,
     cluster: &ValidatedClusterSpec,
@@ -191,6 +193,8 @@ async fn add_unlabeled_claims(
         Api::namespaced(context.client.clone(), &cluster.namespace);
     let listed_names = BTreeSet::from_iter(claims.iter().map(ResourceExt::name_any));
 
+    // Each pod that exists, or that a StatefulSet will create, has a claim named after it. Only the
+    // pods of StatefulSets have the pod name label.
     let existing_pods = pods
         .iter()
         .filter(|pod| pod.labels().contains_key(LABEL_POD_NAME))
@@ -216,6 +220,7 @@ async fn add_unlabeled_claims(
 }
 
 /// Returns the name of the pod to which a claim belongs, and the observed state of the claim.
+/// Returns `None` if the claim is not named after a pod, or has no size.
 fn observed_claim(claim: &PersistentVolumeClaim, pods: &[Pod]) -> Option<(String, ObservedClaim)> {
     let claim_name = claim.name_any();
     let pod_name = claim_name.strip_prefix(CLAIM)?.strip_prefix('-')?;
@@ -226,17 +231,19 @@ fn observed_claim(claim: &PersistentVolumeClaim, pods: &[Pod]) -> Option<(String
         .iter()
         .flat_map(|s| s.conditions.iter().flatten());
     let pending_resize = conditions.find(|c| c.type_ == FILE_SYSTEM_RESIZE_PENDING);
-    // A pod that was created after the resize has already mounted the expanded volume, so another
-    // restart cannot help.
+    // The pod has to restart if the kubelet has not expanded the mounted file system in time. A pod
+    // that was created after the volume grew has already mounted it anew, so another restart cannot
+    // help.
     let needs_remount = pending_resize
         .and_then(|condition| condition.last_transition_time.as_ref())
         .zip(pod.and_then(|pod| pod.metadata.creation_timestamp.as_ref()))
-        .is_some_and(|(since, created)| {
-            let waited_seconds = super::status::now().0.as_second() - since.0.as_second();
-            created <= since && waited_seconds >= ONLINE_RESIZE_SECONDS
+        .is_some_and(|(pending_since, pod_created_at)| {
+            let waited_seconds = super::status::now().0.as_second() - pending_since.0.as_second();
+            pod_created_at <= pending_since && waited_seconds >= ONLINE_RESIZE_SECONDS
         });
 
-    // A volume that is already large enough keeps its old request, so the larger value is its size.
+    // The size is the larger of the request and the capacity. The capacity can be larger, because a
+    // volume that is already large enough is not asked to grow, and keeps its old request.
     let capacity = claim
         .status
         .as_ref()
@@ -289,10 +296,14 @@ impl LiveKubeObjects {
         servers: &Arc<dyn ClusterAdmin>,
     ) -> ClusterSnapshot {
         let services = &self.services;
+
+        // The cluster IP of every Service, by name. A broker's Service is named after its pod.
         let broker_ips: BTreeMap<String, String> = services
             .iter()
             .filter_map(|service| Some((service.name_any(), cluster_ip(service)?)))
             .collect();
+
+        // Earlier plans have left their records in the metadata of the StatefulSets and ConfigMaps.
         let config_maps = metadata_by_name(&self.config_maps);
         let sets = self.stateful_sets.iter().map(|set| &set.metadata);
         let records = StatefulSetRecord::read_all(sets.chain(config_maps.values()));
@@ -329,8 +340,8 @@ impl LiveKubeObjects {
                 .into_iter()
                 .map(|o| (o.name_any(), o.data.unwrap_or_default()))
                 .collect(),
-            takes_update: false,
-            rolls: false,
+            may_apply_update: false,
+            is_rolling: false,
             listeners: BTreeMap::new(),
             stateful_sets: self.stateful_sets,
             records,
@@ -339,7 +350,8 @@ impl LiveKubeObjects {
             events: BTreeMap::new(),
         };
 
-        // External consumers still read from a group that is being removed.
+        // Compute the listeners' addresses also for groups that are being removed, because external
+        // consumers still read from them.
         let full_cluster = with_existing_brokers(cluster, &observed);
         observed.listeners = listeners::addresses(&full_cluster, &observed, services);
 
@@ -388,7 +400,7 @@ where
 }
 
 /// Lists the metadata of the cluster's own objects of one kind.
-async fn metadata<K>(
+async fn list_owned_metadata<K>(
     context: &ReconcileContext,
     cluster: &ValidatedClusterSpec,
 ) -> Result<OwnedKubeObjects, Error>
@@ -444,6 +456,7 @@ fn cluster_ip(service: &Service) -> Option<String> {
         .filter(|ip| !ip.is_empty() && ip != "None")
 }
 
+/// Converts a pod to what the plan needs to know about it. The server's report is added later.
 fn observed_pod(pod: &Pod) -> ObservedPod {
     let annotation = |name: &str| pod.annotations().get(name).map(String::as_str);
     ObservedPod {
@@ -466,7 +479,7 @@ fn observed_pod(pod: &Pod) -> ObservedPod {
         ready_changed: condition(pod, "Ready")
             .and_then(|c| Some(c.last_transition_time.as_ref()?.0)),
         terminating: pod.metadata.deletion_timestamp.is_some(),
-        trouble: failure_reason(pod),
+        failure_reason: failure_reason(pod),
         restart: match annotation(ANNOTATION_RESTART) {
             Some("in-turn") => Some(PodRestartUrgency::InTurn),
             Some("now") => Some(PodRestartUrgency::Now),
@@ -482,11 +495,12 @@ fn observed_pod(pod: &Pod) -> ObservedPod {
         listeners: pod.spec.as_ref().map(listeners_of).unwrap_or_default(),
         enforces_users: pod.spec.as_ref().is_some_and(enforces_auth),
         requires_client_certificates: pod.spec.as_ref().is_some_and(requires_client_certificates),
-        signs: pod.spec.as_ref().and_then(password_rotation_of),
+        password_rotation: pod.spec.as_ref().and_then(password_rotation_of),
         server: None,
     }
 }
 
+/// Returns the state of the console, from its Deployment and from its pods among `pods`.
 fn observed_console(deployment: &Deployment, pods: &[Pod]) -> ObservedConsole {
     let status = deployment.status.as_ref();
     let creation_failure = || {
@@ -512,7 +526,7 @@ fn observed_console(deployment: &Deployment, pods: &[Pod]) -> ObservedConsole {
             status.observed_generation < deployment.metadata.generation
                 || status.updated_replicas < status.replicas
         }),
-        trouble: pod_failures.next().or_else(creation_failure),
+        failure_reason: pod_failures.next().or_else(creation_failure),
     }
 }
 
@@ -572,9 +586,12 @@ fn waiting_container_reason(status: &PodStatus) -> Option<String> {
         })
 }
 
-/// Detects a crash loop that the kubelet does not report as such. Between two attempts, it may show
-/// the last failure for a long time instead of the backoff.
+/// Detects a crash loop that the kubelet does not report as such: a container whose last two runs
+/// have both failed. Between two attempts, the kubelet may show the container as terminated for a
+/// long time, instead of as waiting in `CrashLoopBackOff`.
 fn crash_loop_reason(status: &PodStatus) -> Option<String> {
+    // The reason "Unknown" means that the kubelet has lost track of the container, for example in a
+    // reboot of the node. That is not a crash.
     let has_failed = |state: &Option<ContainerState>| {
         let end = state.as_ref().and_then(|state| state.terminated.as_ref());
         end.is_some_and(|end| end.exit_code != 0 && end.reason.as_deref() != Some("Unknown"))
@@ -681,7 +698,7 @@ mod tests {
         let well = observed_pod(&pod(
             json!({"conditions": [{"type": "Ready", "status": "True"}]}),
         ));
-        assert!(well.ready && !well.terminating && well.trouble.is_none());
+        assert!(well.ready && !well.terminating && well.failure_reason.is_none());
         assert_eq!(
             (well.uid.as_str(), well.revision.as_deref()),
             ("u", Some("r1"))

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// After this time the objects are read again, in case a watch was interrupted when the last object
-/// of a kind was deleted.
+/// After this time the objects are read again even if no change was reported. A watch that was
+/// interrupted reports only the objects that still exist, so it can miss a deletion.
 pub(super) const MAX_AGE: Duration = Duration::from_secs(1_200);
 /// Maximum number of cached clusters. When it is reached, the whole cache is cleared.
 const MAX_CLUSTERS: usize = 10_000;
@@ -38,14 +38,14 @@ impl<T> Default for ClusterSnapshotCacheEntry<T> {
 
 pub(crate) struct ClusterSnapshotCache<T> {
     /// Whether watches are running. Without them nothing is cached.
-    watches: AtomicBool,
+    has_watches: AtomicBool,
     clusters: Mutex<HashMap<ClusterKey, ClusterSnapshotCacheEntry<T>>>,
 }
 
 impl<T> Default for ClusterSnapshotCache<T> {
     fn default() -> Self {
         Self {
-            watches: AtomicBool::new(false),
+            has_watches: AtomicBool::new(false),
             clusters: Mutex::default(),
         }
     }
@@ -55,12 +55,12 @@ impl<T: Clone> ClusterSnapshotCache<T> {
     /// Enables the cache, because watches report changes from now on.
     pub(crate) fn watch_started(&self) {
         self.clear();
-        self.watches.store(true, Ordering::Relaxed);
+        self.has_watches.store(true, Ordering::Relaxed);
     }
 
     /// Disables and clears the cache, because changes are no longer reported.
     pub(crate) fn watch_stopped(&self) {
-        self.watches.store(false, Ordering::Relaxed);
+        self.has_watches.store(false, Ordering::Relaxed);
         self.clear();
     }
 
@@ -91,13 +91,13 @@ impl<T: Clone> ClusterSnapshotCache<T> {
         (stored_at.elapsed() < MAX_AGE).then(|| Arc::clone(snapshot))
     }
 
-    /// Modifies the cached snapshot of a cluster with `add`, unless it was invalidated.
-    pub(super) fn complete(&self, namespace: &str, name: &str, add: impl FnOnce(&mut T)) {
+    /// Modifies the cached snapshot of a cluster with `edit`, unless it was invalidated.
+    pub(super) fn modify(&self, namespace: &str, name: &str, edit: impl FnOnce(&mut T)) {
         if let Ok(mut clusters) = self.clusters.lock()
             && let Some(entry) = clusters.get_mut(&(namespace.to_owned(), name.to_owned()))
             && let Some((_, snapshot)) = &mut entry.snapshot
         {
-            add(Arc::make_mut(snapshot));
+            edit(Arc::make_mut(snapshot));
         }
     }
 
@@ -116,7 +116,7 @@ impl<T: Clone> ClusterSnapshotCache<T> {
     pub(super) fn change_count(&self, namespace: &str, name: &str) -> Option<u64> {
         let mut clusters = self.clusters.lock().ok()?;
         let key = (namespace.to_owned(), name.to_owned());
-        let has_watches = self.watches.load(Ordering::Relaxed);
+        let has_watches = self.has_watches.load(Ordering::Relaxed);
         has_watches.then(|| clusters.entry(key).or_default().changes)
     }
 

@@ -81,7 +81,7 @@ pub(super) async fn write_failed(
         &status::ReconcileFailure {
             reason: error.reason(),
             message: &error.to_string(),
-            only_user: error.needs_user(),
+            needs_user_action: error.needs_user(),
         },
         before,
         &now,
@@ -154,14 +154,15 @@ where
     }
 }
 
-/// Sends an event for each election, when the cluster becomes ready or loses a server, and for each
-/// new problem that the user has to solve.
+/// Publishes an event for each election, when the cluster becomes ready or loses a server, and for
+/// each new problem that the user has to solve. `before` is the previous status, if there is one.
 async fn record_transitions(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     before: Option<&RocketClusterStatus>,
     after: &RocketClusterStatus,
 ) {
+    // A planned switchover is normal; any other election means that a master has failed.
     for (note, is_planned) in status::new_elections(before, after) {
         let type_ = if is_planned {
             EventType::Normal
@@ -173,6 +174,7 @@ async fn record_transitions(
             .await;
     }
 
+    // `transition_event_type` decides which changes of conditions deserve an event.
     for condition in &after.conditions {
         let old = before.and_then(|status| {
             status
@@ -201,6 +203,7 @@ fn transition_event_type(old: Option<&Condition>, new: &Condition) -> Option<Eve
     match new.type_.as_str() {
         READY if new.status == "True" => has_flipped.then_some(EventType::Normal),
         READY if status::is_outage(new) => {
+            // Warn only when an outage begins, and not while a new or hibernated cluster starts.
             let was_running =
                 old.is_some_and(|old| !status::is_outage(old) && old.reason != HIBERNATED);
             was_running.then_some(EventType::Warning)

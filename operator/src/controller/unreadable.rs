@@ -83,8 +83,10 @@ impl<K: Resource> Resource for DeserializeGuard<K> {
     }
 }
 
-/// If the object cannot be read, reports that in its conditions and returns them. The rest of its
-/// status is kept, including what a newer operator has written.
+/// If the object cannot be read, reports that in its conditions and in an event, and returns the
+/// conditions. Returns `None` for a readable object.
+///
+/// The rest of the status is kept, including what a newer operator has written.
 pub(super) async fn report<K>(
     context: &ReconcileContext,
     object: &DeserializeGuard<K>,
@@ -108,6 +110,8 @@ where
     );
     let before: Vec<Condition> = Vec::deserialize(&status["conditions"]).unwrap_or_default();
     let conditions = unreadable_conditions(&before, metadata.generation, &message, &now());
+
+    // The problem has been reported already.
     if conditions == before {
         return Some(conditions);
     }
@@ -120,7 +124,8 @@ where
     let mut status = status.as_object().cloned().unwrap_or_default();
     status.insert("observedGeneration".to_owned(), json!(metadata.generation));
     status.insert("conditions".to_owned(), json!(conditions));
-    // The API server may reject every write to such an object. The user still gets the event.
+    // A failure is only logged, because the API server may reject every write to such an object.
+    // The user still gets the event.
     if let Err(error) = patch::<K>(context, &namespace, &name, &status).await {
         tracing::warn!(namespace, name, %error, "cannot write the status");
     }

@@ -18,8 +18,9 @@ use super::status::{now, write};
 use crate::controller::context::ReconcileContext;
 use crate::error::{Error, KubeResultExt};
 
-/// Tries to start the update of a cluster. Returns `None` if the cluster takes the update now, and
-/// otherwise the update with the reason why it waits.
+/// Tries to start the update of a cluster. Returns `None` if the cluster may apply the update now.
+/// Otherwise returns the update, with the reason why it waits unless the cluster is paused or on
+/// hold.
 ///
 /// A cluster announces the update in its status before it begins, and the other clusters see it
 /// there. Only one replica of the operator leads, so a lock in this process is enough to keep two
@@ -30,17 +31,18 @@ pub(super) async fn try_start(
     plan: &ReconcilePlan,
     mut update: PendingUpgrade,
 ) -> Result<Option<PendingUpgrade>, Error> {
-    if plan.cluster.paused || plan.held {
+    if plan.cluster.paused || plan.is_on_hold {
         return Ok(Some(update));
     }
     // A hibernated cluster could not finish the update, and all other clusters would wait for it.
     if plan.cluster.hibernated {
-        update.waits = Some(UpgradeBlocker::hibernated());
+        update.blocker = Some(UpgradeBlocker::hibernated());
         return Ok(Some(update));
     }
 
-    // An update that an earlier reconcile has begun continues. A later operator version may repair
-    // that update, unless the policy is manual: then that version needs its own request.
+    // Continue an update that an earlier reconcile has begun, even if the operator's version has
+    // changed since, because the newer version may repair it. With the manual policy, continue only
+    // toward the requested version.
     let is_manual = cluster.spec.updates.policy == UpdatePolicy::Manual;
     let may_continue = !is_manual || status::is_updating_to(cluster.status.as_ref(), &update.to);
     if is_updating(cluster) && may_continue {
@@ -52,33 +54,35 @@ pub(super) async fn try_start(
     if !is_update_forced {
         let updates = &cluster.spec.updates;
         let is_settled = plan.is_converged() && !plan.cluster.rollout.has_bad_settings;
-        update.waits = policy_blocker(updates, &update, is_settled, now().0);
-        if update.waits.is_some() {
+        update.blocker = policy_blocker(updates, &update, is_settled, now().0);
+        if update.blocker.is_some() {
             return Ok(Some(update));
         }
     }
 
+    // Check the queue of all clusters. The lock is held until the status announces the update.
     let namespace = cluster.namespace().unwrap_or_default();
     let name = cluster.name_any();
     let mut fleet = context.fleet.lock().await;
     if !is_update_forced {
-        // A cached list is good enough to keep waiting, but only a fresh one lets the cluster
-        // begin.
+        // A cached list is good enough to keep waiting. If it shows no blocker, confirm that with a
+        // fresh list.
         if let Some((listed_at, cached_entries)) = fleet.as_ref()
-            && listed_at.elapsed() < context.fleet_age
+            && listed_at.elapsed() < context.fleet_cache_ttl
         {
-            update.waits = queue_blocker(&namespace, &name, cached_entries);
+            update.blocker = queue_blocker(&namespace, &name, cached_entries);
         }
-        if update.waits.is_none() {
+        if update.blocker.is_none() {
             let entries = list(context, &update.to).await?;
-            update.waits = queue_blocker(&namespace, &name, &entries);
+            update.blocker = queue_blocker(&namespace, &name, &entries);
             *fleet = Some((Instant::now(), entries));
         }
-        if update.waits.is_some() {
+        if update.blocker.is_some() {
             return Ok(Some(update));
         }
     }
 
+    // Announce the update. The cached list does not show it, so drop that list.
     let previous = cluster.status.as_ref();
     let generation = cluster.metadata.generation;
     let updating_status = status::with_update_started(previous, generation, &update.to, &now());

@@ -56,16 +56,19 @@ where
     super::api(context, cluster.namespace().as_deref())
 }
 
-/// Sets the spec's labels on the claims, because they cannot be added to an existing claim
-/// template. Returns the first rejection, if there is one.
+/// Sets the spec's labels on the existing claims, and removes those that the spec no longer has.
+/// This cannot be left to the StatefulSet, whose claim templates are immutable. Returns the first
+/// refusal, if there is one.
 pub(super) async fn label(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     observed: &ObservedCluster,
 ) -> Result<Option<RejectedSpecChange>, Error> {
+    // Each claim lists the keys that came from the spec in an annotation, so that they can be told
+    // from other people's labels later.
     let mut desired_labels = cluster.spec.labels.clone();
-    let keys = Vec::from_iter(desired_labels.keys().map(String::as_str)).join(",");
-    // A claim that a user has created lacks the cluster label.
+    let spec_keys = Vec::from_iter(desired_labels.keys().map(String::as_str)).join(",");
+    // Also add the cluster label, which a claim that a user has created lacks.
     desired_labels.insert(LABEL_CLUSTER.to_owned(), cluster.name_any());
 
     let mut refusal = None;
@@ -78,7 +81,7 @@ pub(super) async fn label(
             .map_or("", String::as_str);
         let has_label =
             |(key, value)| meta.labels.as_ref().and_then(|labels| labels.get(key)) == Some(value);
-        if old_keys == keys && desired_labels.iter().all(has_label) {
+        if old_keys == spec_keys && desired_labels.iter().all(has_label) {
             continue;
         }
 
@@ -87,7 +90,7 @@ pub(super) async fn label(
             .split_terminator(',')
             .chain(desired_labels.keys().map(String::as_str));
         let labels: BTreeMap<_, _> = all_keys.map(|key| (key, desired_labels.get(key))).collect();
-        let annotations = json!({ANNOTATION_LABELS: (!keys.is_empty()).then_some(&keys)});
+        let annotations = json!({ANNOTATION_LABELS: (!spec_keys.is_empty()).then_some(&spec_keys)});
         let patch =
             json!({"metadata": {"uid": meta.uid, "labels": labels, "annotations": annotations}});
 
@@ -98,7 +101,7 @@ pub(super) async fn label(
     Ok(refusal)
 }
 
-/// Changes the owners and annotations of claims. Returns the first rejection, if there is one.
+/// Changes the owners and annotations of claims. Returns the first refusal, if there is one.
 pub(super) async fn update_claims(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -128,9 +131,11 @@ pub(super) async fn update_claims(
     Ok(refusal)
 }
 
-/// Sends a merge patch to a claim, and returns the rejection if Kubernetes refuses it. `verb` and
-/// `remedy` go into that message. If the claim has changed in the meantime, the next reconcile
-/// decides again.
+/// Sends a merge patch to a claim, and returns the refusal if Kubernetes refuses it permanently.
+/// `verb` and `remedy` go into the refusal's message.
+///
+/// A claim that was changed or deleted in the meantime is skipped; the next reconcile decides
+/// again.
 async fn patch_claim(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -139,7 +144,8 @@ async fn patch_claim(
     verb: &str,
     remedy: &str,
 ) -> Result<Option<RejectedSpecChange>, Error> {
-    // The watch may report the change only after the next reconcile.
+    // Drop the cached snapshot now, because the watch may report this change only after the next
+    // reconcile has used the cache.
     let namespace = cluster.namespace().unwrap_or_default();
     context
         .snapshots
@@ -163,8 +169,8 @@ async fn patch_claim(
     }
 }
 
-/// Expands the volumes that the plan wants larger, and recreates each StatefulSet whose volumes all
-/// have the new size.
+/// Expands the volumes that the plan wants larger. Once all volumes of a StatefulSet have the new
+/// size, recreates it, because its claim templates cannot be changed in place.
 pub(super) async fn expand(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -172,7 +178,7 @@ pub(super) async fn expand(
     observed: &ObservedCluster,
 ) -> Result<VolumeExpansionProgress, Error> {
     let mut progress = VolumeExpansionProgress::default();
-    if plan.grow.is_empty() {
+    if plan.volume_expansions.is_empty() {
         return Ok(progress);
     }
 
@@ -183,7 +189,9 @@ pub(super) async fn expand(
         .await
         .during(|| "list persistentvolumeclaims".to_owned())?;
 
-    for step in &plan.grow {
+    for step in &plan.volume_expansions {
+        // Expand each claim of this StatefulSet. Only the first one that is still growing is
+        // reported.
         let mut all_grown = true;
         for claim in claims
             .items
@@ -269,7 +277,8 @@ async fn expand_claim(
         return request_size(api, claim, step).await;
     }
 
-    // The volume may already have the size. Its file system then grows when a pod mounts it.
+    // The new size has been requested. If only the file system remains to be expanded and no pod
+    // has mounted the volume, there is nothing to wait for: it grows at the next mount.
     let conditions = status
         .and_then(|status| status.conditions.as_deref())
         .unwrap_or_default();
@@ -280,6 +289,7 @@ async fn expand_claim(
         return Ok(VolumeExpansionState::Grown);
     }
 
+    // The volume is still growing. Quote what Kubernetes says about it, if anything.
     let detail = conditions
         .iter()
         .filter_map(|c| c.message.as_deref())
@@ -293,7 +303,8 @@ async fn expand_claim(
     )))
 }
 
-/// Sets the requested size of a claim to that of `step`.
+/// Sets the requested size of a claim to that of `step`. Returns `Refused` if Kubernetes does not
+/// allow that, and otherwise `Growing`.
 async fn request_size(
     api: &Api<PersistentVolumeClaim>,
     claim: &PersistentVolumeClaim,
@@ -310,8 +321,9 @@ async fn request_size(
         .await;
     match result {
         Ok(_) => {}
-        // The claim was replaced in the meantime.
+        // The claim was deleted or replaced in the meantime. The next reconcile looks at it again.
         Err(error) if is_not_found(&error) || is_conflict(&error) => {}
+        // Forbidden or invalid: for example, the storage class does not allow expansion.
         Err(kube::Error::Api(detail)) if matches!(detail.code, 403 | 422) => {
             return Ok(VolumeExpansionState::Refused(RejectedSpecChange {
                 reason: RefusalReason::VolumeNotGrown,
@@ -340,6 +352,7 @@ async fn recreate_stateful_set(
     let name = &step.stateful_set;
     let api = api::<StatefulSet>(context, cluster);
 
+    // Delete the StatefulSet, but orphan its pods. The new StatefulSet adopts them.
     let without_pods = DeleteParams {
         preconditions: Some(Preconditions {
             uid: Some(step.uid.clone()),
@@ -350,12 +363,13 @@ async fn recreate_stateful_set(
     match api.delete(name, &without_pods).await {
         Ok(_) => {}
         Err(error) if is_not_found(&error) => {}
-        // Somebody has recreated it in the meantime.
+        // The UID has changed, so somebody has already recreated the StatefulSet.
         Err(error) if is_conflict(&error) => return Ok(()),
         Err(error) => return Err(error).during(|| format!("recreate StatefulSet {name}")),
     }
 
-    // Wait until the old StatefulSet is gone.
+    // Wait for a limited time until the old StatefulSet is gone. If it is still there, the apply
+    // below fails, and the next reconcile tries again.
     for _ in 0..RELEASE_POLL_ATTEMPTS {
         let live_set = api
             .get_metadata_opt(name)
@@ -403,6 +417,8 @@ pub(super) async fn replace_lost(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
 ) -> Result<(), Error> {
+    // The status lists what the cluster waits for. Only a pod that has been awaited for some time,
+    // and is missing or has no IP, may be stuck on a lost volume.
     let now = super::status::now().0.as_second();
     let awaited_pods: Vec<&str> = cluster
         .status
@@ -420,6 +436,7 @@ pub(super) async fn replace_lost(
             continue;
         }
 
+        // An empty volume is safe only if a running master has the data.
         let group = ObservedBrokerGroup::observe(&plan.cluster, observed, desired.group);
         let has_other_master = group.master.as_ref().is_some_and(|master| {
             let is_running = observed
@@ -497,8 +514,8 @@ pub(super) async fn rebuild(
         .await
         .during(|| format!("read {name}"))?;
 
-    // The dry run confirms that the pod is still the same after the claim was read, so the claim
-    // belongs to this pod and not to its successor.
+    // Make sure with a dry run that the pod may be evicted, and that it is still the same pod. The
+    // claim that was read before then belongs to this pod, and not to its successor.
     match apply::remove_pod(context, cluster, broker, PodRemovalMode::Dry).await? {
         PodRemovalOutcome::Done => {}
         PodRemovalOutcome::Replaced => return Ok(None),

@@ -44,7 +44,8 @@ impl NodeZoneCache {
         let zone = match Api::<Node>::all(client.clone()).get_metadata(&node).await {
             Ok(metadata) => metadata.labels().get(LABEL_ZONE).cloned(),
             Err(kube::Error::Api(status)) if matches!(status.code, 403 | 404) => None,
-            // No decision depends on the zone, and the next read tries again.
+            // Do not cache other failures, so that the next call tries again. No decision depends
+            // on the zone.
             Err(error) => {
                 tracing::debug!(%error, node, "zone not read");
                 return None;

@@ -14,45 +14,45 @@ fn held_by(holder: &str, renewals: i64) -> LeaseSpec {
 fn a_lease_is_taken_over_only_after_it_was_seen_unchanged_for_its_duration() {
     let start = Instant::now();
     let at = |seconds| start + Duration::from_secs(seconds);
-    let mut watch = LeaderLeaseObserver::default();
+    let mut observer = LeaderLeaseObserver::default();
     // The timestamp in the Lease is decades old, but only the locally observed time matters.
     assert_eq!(
-        watch.next(&held_by("other", 1), "me", at(0)),
+        observer.decide(&held_by("other", 1), "me", at(0)),
         LeaderLeaseAction::Wait
     );
     assert_eq!(
-        watch.next(&held_by("other", 1), "me", at(14)),
+        observer.decide(&held_by("other", 1), "me", at(14)),
         LeaderLeaseAction::Wait
     );
 
     // The Lease was renewed, so the wait begins again.
     assert_eq!(
-        watch.next(&held_by("other", 2), "me", at(14)),
+        observer.decide(&held_by("other", 2), "me", at(14)),
         LeaderLeaseAction::Wait
     );
     assert_eq!(
-        watch.next(&held_by("other", 2), "me", at(28)),
+        observer.decide(&held_by("other", 2), "me", at(28)),
         LeaderLeaseAction::Wait
     );
     assert_eq!(
-        watch.next(&held_by("other", 2), "me", at(29)),
+        observer.decide(&held_by("other", 2), "me", at(29)),
         LeaderLeaseAction::Take
     );
 }
 
 #[test]
 fn own_or_released_lease_is_acquired_immediately() {
-    let mut watch = LeaderLeaseObserver::default();
+    let mut observer = LeaderLeaseObserver::default();
     assert_eq!(
-        watch.next(&held_by("me", 1), "me", Instant::now()),
+        observer.decide(&held_by("me", 1), "me", Instant::now()),
         LeaderLeaseAction::Take
     );
     assert_eq!(
-        watch.next(&held_by("", 1), "me", Instant::now()),
+        observer.decide(&held_by("", 1), "me", Instant::now()),
         LeaderLeaseAction::Take
     );
     assert_eq!(
-        watch.next(&LeaseSpec::default(), "me", Instant::now()),
+        observer.decide(&LeaseSpec::default(), "me", Instant::now()),
         LeaderLeaseAction::Take
     );
 }

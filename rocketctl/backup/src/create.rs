@@ -19,15 +19,16 @@ use crate::{BackupError, BackupObjectDamage, BackupPruneSummary, BackupRepositor
 
 /// The number of log parts that are read and uploaded concurrently.
 pub(crate) const CONCURRENT_TRANSFERS: usize = 2;
-/// The interval at which a long-running process checks for objects that were moved or deleted.
+/// The interval at which a long-running process checks whether objects of the newest backup are
+/// missing from the repository, for example because somebody moved or deleted them.
 const CHECK_INTERVAL_MS: u64 = 3_600_000;
 /// The maximum number of attempts at a backup. An attempt fails when retention deletes a file that
 /// it was about to read.
 const ATTEMPTS: usize = 10;
 /// The file that exists while a broker uses the store.
 const IN_USE_FILE: &str = "abort";
-/// The time within which a member of a dledger group records again how far its log is synced and
-/// committed.
+/// How long to wait until a running member of a dledger group has recorded again how far its log is
+/// synced and committed. The member does that once a second.
 const POSITION_REFRESH_DELAY: Duration = Duration::from_millis(1_500);
 
 /// The store of a broker, which may be running.
@@ -37,9 +38,10 @@ pub struct BackupSourceStore {
     commit_log_dir: Option<PathBuf>,
     /// The newest backup, with its name.
     last_backup: Option<(String, BackupManifest)>,
-    /// The name of the last backup that contains what this process saved.
+    /// The name of the backup that this process last wrote, or found to be up to date. It is `None`
+    /// before the first backup, and while the store lags or has another log.
     last_backup_by_this_process: Option<String>,
-    /// When missing objects were last uploaded again.
+    /// When the repository was last checked for missing objects, and these were uploaded again.
     last_object_reupload_ms: i64,
 }
 
@@ -70,7 +72,8 @@ enum BackupLogContinuity {
     /// The store has only a prefix of what was saved, so it is still copying the log from another
     /// broker of its group.
     StoreLags,
-    /// The two logs have no part in common.
+    /// No saved part is unchanged in the store. Either it has another log, or its log was truncated
+    /// within the first part.
     Diverged,
 }
 
@@ -94,10 +97,13 @@ impl BackupSourceStore {
         now_ms: i64,
     ) -> Result<BackupCreateOutcome, BackupError> {
         if self.last_backup_by_this_process.is_none() {
-            // The user may have moved the backups of another log away.
+            // It is not known yet that the cached backup belongs to this store. Forget it and list
+            // the repository afresh, because the user may have moved the backups of another log
+            // away.
             self.last_backup = None;
         }
 
+        // Load the newest backup, if there is one after the cached backup.
         let known_name = self.last_backup.as_ref().map(|(name, _)| name.as_str());
         if let Some(newest) = repository.manifests(known_name).await?.pop() {
             let manifest = repository.manifest(&newest).await?;
@@ -109,10 +115,11 @@ impl BackupSourceStore {
                 return Ok(outcome);
             }
         }
-        Err(BackupError::Overtaken)
+        Err(BackupError::OvertakenByRetention)
     }
 
-    /// Whether the newest backup is known to be one of this store.
+    /// Whether the newest backup is the one that this process last wrote or found to be up to date.
+    /// If so, it is known to be a backup of this store.
     fn wrote_newest(&self) -> bool {
         self.last_backup
             .as_ref()
@@ -142,7 +149,7 @@ impl BackupSourceStore {
         id: &str,
         keep_until: Option<i64>,
     ) -> Result<NamedBackup, BackupError> {
-        let no_backup = || BackupError::None {
+        let no_backup = || BackupError::NoBackup {
             url: repository.url(),
         };
         let (manifest, last) = self.last_backup.as_ref().ok_or_else(no_backup)?;
@@ -157,7 +164,16 @@ impl BackupSourceStore {
         Ok(named)
     }
 
-    /// Makes one attempt at a backup. Returns `None` if a log file was deleted in the meantime.
+    /// Makes one attempt at a backup, reusing the objects of the last backup where possible.
+    ///
+    /// No new backup is written if nothing has changed, or if the store lags behind the last
+    /// backup. The outcome then describes the last backup. Returns `None` if retention deleted a
+    /// log file before it was read, so that the caller must try again.
+    ///
+    /// # Errors
+    ///
+    /// Besides I/O errors, returns [`BackupError::OtherLog`] if the repository has the backups of
+    /// another log.
     async fn attempt(
         &mut self,
         repository: &BackupRepository,
@@ -165,7 +181,8 @@ impl BackupSourceStore {
     ) -> Result<Option<BackupCreateOutcome>, BackupError> {
         let root = self.root.clone();
         let commit_log = self.commit_log_dir.clone();
-        // The log is read after the offsets, so that it contains what they point to.
+        // Read the small files before the extent of the log, so that the saved log contains every
+        // message that their consumer offsets point to.
         let (log, files, extent) = blocking(move || {
             let log = ReadOnlyCommitLog::open(&root, commit_log.as_deref())?;
             let (files, extent) = read_store_state(&root, &log)?;
@@ -181,14 +198,16 @@ impl BackupSourceStore {
         let mut next = BackupManifest {
             version: VERSION,
             dledger: log.is_dledger(),
-            // If the clock was set back, the newest backup must still be the last one.
+            // Backups are ordered by time, so the new one must be later than the last one even if
+            // the clock was set back.
             time: now_ms.max(last.time + 1),
             ..BackupManifest::default()
         };
 
-        // Decide how much of the last backup's log is still valid.
+        // Decide how many parts of the last backup's log are still valid, and which range retention
+        // deleted before it could be saved.
         let continuity = compare_logs(repository, &log, &extent, last).await?;
-        let (valid_part_count, missed_range) = match continuity {
+        let (valid_part_count, expired_unsaved_range) = match continuity {
             BackupLogContinuity::Continues(part_count) => (part_count, None),
             BackupLogContinuity::StoreLags => {
                 self.last_backup_by_this_process = None;
@@ -200,17 +219,22 @@ impl BackupSourceStore {
                     lagging_store_end_phy_offset: Some(extent.range.end),
                 }));
             }
+            // The two logs can no longer be compared. Assume that they are the same log if
+            // this process made the last backup, or if no store was rejected since then.
             BackupLogContinuity::SavedLogExpired
                 if self.wrote_newest() || !repository.has_conflict(last).await? =>
             {
                 let gap = last.end_phy_offset..extent.range.start;
                 (0, (!gap.is_empty()).then_some(gap))
             }
+            // It is the same log, but it was truncated within the first saved part.
             BackupLogContinuity::Diverged
                 if has_same_start(repository, &log, &extent, last).await? =>
             {
                 (0, None)
             }
+            // The store has another log. Record the conflict, so that the store is still
+            // rejected when retention has made a comparison impossible.
             BackupLogContinuity::SavedLogExpired | BackupLogContinuity::Diverged => {
                 self.last_backup_by_this_process = None;
                 repository.mark_conflict(last).await?;
@@ -220,6 +244,9 @@ impl BackupSourceStore {
                 });
             }
         };
+
+        // If saved parts are dropped as invalid, the log has a gap or was truncated, and a new
+        // continuous series of backups begins with this one.
         next.continuous_since = if valid_part_count < last.log.len() {
             next.time
         } else {
@@ -237,17 +264,26 @@ impl BackupSourceStore {
         let mut uploaded_bytes =
             upload_files(repository, files, last, &missing_objects, &mut next).await?;
 
-        // Reuse the saved parts that the store still has, and replace those that are missing.
-        let size = extent.segment_size;
-        let range = &extent.range;
+        // Reuse the valid parts that retention has not deleted from the store, except for small
+        // trailing parts, which `new_parts` merges into the new ranges. Upload a reused part again
+        // if its object is missing from the repository.
+        let segment_size = extent.segment_size;
+        let store_range = &extent.range;
         let valid_parts = &last.log[..valid_part_count];
-        let expired_count = valid_parts.partition_point(|part| part.range().end <= range.start);
+        let expired_count =
+            valid_parts.partition_point(|part| part.range().end <= store_range.start);
         let live_parts = &valid_parts[expired_count..];
-        let (reused_count, new_ranges) =
-            new_parts(live_parts, range.start, range.end, size, MAX_PART);
+        let (reused_count, new_ranges) = new_parts(
+            live_parts,
+            store_range.start,
+            store_range.end,
+            segment_size,
+            MAX_PART,
+        );
         next.log = live_parts[..reused_count].to_vec();
         let Some(reuploaded_bytes) =
-            reupload_missing_parts(repository, &log, size, &missing_objects, &mut next).await?
+            reupload_missing_parts(repository, &log, segment_size, &missing_objects, &mut next)
+                .await?
         else {
             return Ok(None);
         };
@@ -257,17 +293,23 @@ impl BackupSourceStore {
         }
 
         // Upload the rest of the log.
-        let Some(parts) = upload_parts(repository, &log, size, new_ranges, next.time).await? else {
+        let Some(parts) =
+            upload_parts(repository, &log, segment_size, new_ranges, next.time).await?
+        else {
             return Ok(None);
         };
         uploaded_bytes += parts.iter().map(|part| part.object.length).sum::<u64>();
         next.log.extend(parts);
-        next.segment_size = size;
-        next.end_phy_offset = next.log.last().map_or(range.start, |part| part.range().end);
+        next.segment_size = segment_size;
+        next.end_phy_offset = next
+            .log
+            .last()
+            .map_or(store_range.start, |part| part.range().end);
 
         // The next backup uses the checksum of the tail to recognize this log.
-        let tail_range = tail(next.start(), next.end_phy_offset, size);
-        let Some(tail_bytes) = blocking(move || log.read(size.max(1), tail_range)).await? else {
+        let tail_range = tail(next.start(), next.end_phy_offset, segment_size);
+        let Some(tail_bytes) = blocking(move || log.read(segment_size.max(1), tail_range)).await?
+        else {
             return Ok(None);
         };
         next.tail_checksum = checksum(&normalized(&tail_bytes, next.dledger));
@@ -276,11 +318,12 @@ impl BackupSourceStore {
             time_ms: manifest.time,
             uploaded_bytes,
             saved_phy_offsets: manifest.start()..manifest.end_phy_offset,
-            expired_unsaved_phy_offsets: missed_range,
+            expired_unsaved_phy_offsets: expired_unsaved_range,
             lagging_store_end_phy_offset: None,
         };
 
-        // If only the time differs, the last backup remains the newest.
+        // If only the time differs, nothing has changed: write no manifest, and let the last backup
+        // remain the newest.
         let next_at_last_time = BackupManifest {
             time: last.time,
             ..next.clone()
@@ -320,6 +363,8 @@ async fn upload_files(
             _ => BackupObjectDescriptor::of(next.time, &bytes),
         };
 
+        // An object has the time of the backup that uploads it, so a changed file has the time of
+        // `next`.
         let name = object_name(object.backup_time_ms, &path);
         if object.backup_time_ms == next.time || missing_objects.contains(&name) {
             uploaded_bytes += object.length;
@@ -333,6 +378,11 @@ async fn upload_files(
 /// Uploads again the log parts of `next` that are among `missing_objects`.
 ///
 /// Returns the number of uploaded bytes, or `None` if a log file was deleted in the meantime.
+///
+/// # Errors
+///
+/// Fails if the store now has other bytes in the range of a missing part, unless it is the log of a
+/// dledger group.
 async fn reupload_missing_parts(
     repository: &BackupRepository,
     log: &ReadOnlyCommitLog,
@@ -356,7 +406,9 @@ async fn reupload_missing_parts(
             if !next.dledger {
                 return Err(repository.damaged(&name, BackupObjectDamage::Irreplaceable));
             }
-            // The part was saved before a restore, which has changed its headers.
+            // Committed entries of a dledger log never change, except that a restore rewrites their
+            // headers. So the part was saved before a restore. Save the current bytes as a new
+            // object.
             part.object = BackupObjectDescriptor::of(next.time, &bytes);
         }
 
@@ -375,9 +427,10 @@ async fn upload_parts(
     ranges: Vec<Range<u64>>,
     time: i64,
 ) -> Result<Option<Vec<BackupCommitLogPart>>, BackupError> {
-    let mut advance = repository.track(ranges.iter().map(|range| range.end - range.start).sum());
+    let mut advance =
+        repository.track_progress(ranges.iter().map(|range| range.end - range.start).sum());
     let uploads = futures::stream::iter(ranges)
-        .map(|range| upload(repository, log, segment_size, range, time))
+        .map(|range| upload_part(repository, log, segment_size, range, time))
         .buffered(CONCURRENT_TRANSFERS)
         .map_ok(|part| part.inspect(|part| advance(part.object.length)));
     let parts = uploads
@@ -417,43 +470,56 @@ async fn compare_logs(
     blocking(move || check_continuity(&log, &extent, &last)).await
 }
 
-/// Whether the log ends earlier than that of the last backup, and is the same up to there.
+/// Whether the store's log is a proper prefix of the saved log: it ends earlier, and its last bytes
+/// equal the saved bytes at the same position. An empty log that ends earlier also counts as a
+/// prefix.
 async fn is_prefix_of_backup(
     repository: &BackupRepository,
     log: &ReadOnlyCommitLog,
     extent: &DurableCommitLogRange,
     last: &BackupManifest,
 ) -> Result<bool, BackupError> {
-    let size = last.segment_size;
-    let end = extent.range.end;
-    if end >= last.end_phy_offset || extent.range.is_empty() {
-        return Ok(end < last.end_phy_offset);
+    let segment_size = last.segment_size;
+    let store_end = extent.range.end;
+    if store_end >= last.end_phy_offset {
+        return Ok(false);
+    }
+    if extent.range.is_empty() {
+        return Ok(true);
     }
 
+    // Find the saved part with the store's last byte. Without it, there is nothing to compare.
     let Some(part) = last
         .log
         .iter()
-        .find(|part| part.range().contains(&(end - 1)))
+        .find(|part| part.range().contains(&(store_end - 1)))
     else {
         return Ok(false);
     };
-    if extent.segment_size != size {
+    if extent.segment_size != segment_size {
         return Ok(false);
     }
 
     // Compare the last bytes of the store's log with the same range of the backup.
-    let store_range = tail(extent.range.start.max(part.start_phy_offset), end, size);
+    let store_range = tail(
+        extent.range.start.max(part.start_phy_offset),
+        store_end,
+        segment_size,
+    );
     let object_range =
         store_range.start - part.start_phy_offset..store_range.end - part.start_phy_offset;
     let saved_bytes = repository.get_range(&part.name(), object_range).await?;
     let log = log.clone();
-    let bytes = blocking(move || log.read(size, store_range)).await?;
+    let bytes = blocking(move || log.read(segment_size, store_range)).await?;
     Ok(bytes.map(|bytes| normalized(&bytes, last.dledger))
         == Some(normalized(&saved_bytes, last.dledger)))
 }
 
-/// Whether the log begins like that of the last backup, which means that it was only truncated
-/// within its first part. The saved part of a Raft log is never truncated.
+/// Whether the store has the same record header as the last backup at the start of the first part
+/// that both contain. If so, a log that has diverged is still the same log, and was only truncated
+/// within that part.
+///
+/// Always `false` for a dledger log, because its saved entries are committed and never truncated.
 async fn has_same_start(
     repository: &BackupRepository,
     log: &ReadOnlyCommitLog,
@@ -481,7 +547,8 @@ async fn has_same_start(
     Ok(bytes.is_some_and(|bytes| saved_bytes == bytes))
 }
 
-/// Compares the log of the last backup with the store.
+/// Compares the bytes of the saved log with the store's log, to find how many saved parts are still
+/// valid. The caller has already ruled out [`BackupLogContinuity::StoreLags`].
 fn check_continuity(
     log: &ReadOnlyCommitLog,
     extent: &DurableCommitLogRange,
@@ -490,13 +557,17 @@ fn check_continuity(
     if last.log.is_empty() {
         return Ok(BackupLogContinuity::Continues(0));
     }
-    let size = last.segment_size;
-    if extent.segment_size != size {
+    let segment_size = last.segment_size;
+    if extent.segment_size != segment_size {
         return Ok(BackupLogContinuity::Diverged);
     }
 
-    // Usually the store still has the tail of the saved log.
-    match log.read(size, tail(last.start(), last.end_phy_offset, size))? {
+    // Usually the store still has the tail of the saved log unchanged, and then all parts are
+    // valid. `read` returns `None` if the store does not have the file.
+    match log.read(
+        segment_size,
+        tail(last.start(), last.end_phy_offset, segment_size),
+    )? {
         Some(bytes) if checksum(&normalized(&bytes, last.dledger)) == last.tail_checksum => {
             return Ok(BackupLogContinuity::Continues(last.log.len()));
         }
@@ -506,10 +577,11 @@ fn check_continuity(
         _ => {}
     }
 
-    // The log was truncated, for example on a slave whose master did not have its end. Find the
-    // last part that is unchanged.
+    // The tail differs, so the log may have been truncated, for example on a slave that had more
+    // messages than its new master. Search backwards for the last part that is unchanged, and stop
+    // at the first file that the store does not have.
     for (index, part) in last.log.iter().enumerate().rev() {
-        match log.read(size, part.range())? {
+        match log.read(segment_size, part.range())? {
             Some(bytes) if part.object.matches_content(&bytes) => {
                 return Ok(BackupLogContinuity::Continues(index + 1));
             }
@@ -520,7 +592,8 @@ fn check_continuity(
     Ok(BackupLogContinuity::Diverged)
 }
 
-/// Reads all small files, and then the range of the log that can be saved.
+/// Reads all small files, and then the range of the log that can be saved. The files are keyed by
+/// their path in the store's directory.
 fn read_store_state(
     root: &Path,
     log: &ReadOnlyCommitLog,
@@ -541,8 +614,8 @@ fn read_store_state(
         files.insert(USERS_FILE.to_owned(), users);
     }
 
-    // A dledger member records once a second how far its log can be saved. Wait for the next
-    // record, because the log must contain everything that the files refer to.
+    // The saved log must contain everything that the files refer to. But a running dledger member
+    // records only once a second how far its log can be saved, so wait until it has done so again.
     if log.is_dledger() && root.join(IN_USE_FILE).exists() {
         std::thread::sleep(POSITION_REFRESH_DELAY);
     }
@@ -556,8 +629,9 @@ fn add_files(root: &Path, files: &mut BTreeMap<String, Vec<u8>>) -> Result<(), B
         for name in list_files_to_save(&directory_path)? {
             let path = directory_path.join(&name);
 
-            // The newest timer progress may count messages as delivered that are not on disk yet, so
-            // the synced progress is saved in its place.
+            // The timer progress in the file `newest` may count messages as delivered that are not
+            // on disk yet. So if the file `synced` has a progress, save that under the name
+            // `newest`.
             let synced_progress = if name == "newest" {
                 let file = path.with_file_name("synced");
                 store::synced_timer_progress(&file).map_err(BackupError::io("read", &file))?
@@ -589,12 +663,13 @@ fn list_files_to_save(directory: &Path) -> Result<Vec<String>, BackupError> {
         .collect::<io::Result<_>>()
         .map_err(BackupError::io("list", directory))?;
 
-    // The timer progress, in the file `newest`, comes first: it must not be newer than the timer
-    // index.
+    // The timer progress, in the file `newest`, is read first, because it must not be newer than
+    // the saved timer index. (`false` sorts before `true`.)
     names.sort_unstable_by_key(|name| name != "newest");
 
-    // A `.bak` file is the previous version of a file, a `.tmp` file is unfinished, and `synced` is
-    // the timer progress that is used after a power failure.
+    // Skip `.bak` files, which are previous versions, and `.tmp` files, which are unfinished. Also
+    // skip `synced`, which `add_files` saves under the name `newest`. An empty name stands for
+    // one that is not UTF-8.
     names.retain(|name| {
         !name.is_empty() && !name.ends_with(".bak") && !name.ends_with(".tmp") && name != "synced"
     });
@@ -626,7 +701,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 }
 
 /// Uploads a part of the log. Returns `None` if its file was deleted.
-async fn upload(
+async fn upload_part(
     repository: &BackupRepository,
     log: &ReadOnlyCommitLog,
     segment_size: u64,

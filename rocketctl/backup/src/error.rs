@@ -35,9 +35,9 @@ pub enum BackupError {
     )]
     DamagedUsers { path: PathBuf },
     #[error("old log files are deleted faster than they can be read")]
-    Overtaken,
+    OvertakenByRetention,
     #[error("{url} contains no backup")]
-    None { url: String },
+    NoBackup { url: String },
     #[error("{url} contains no backup with the name {name}")]
     NoName { url: String, name: String },
     #[error("the oldest backup in {url} is newer than this time")]
@@ -81,7 +81,7 @@ impl BackupError {
     pub fn is_absence(&self) -> bool {
         matches!(
             self,
-            Self::None { .. } | Self::TooOld { .. } | Self::NoName { .. }
+            Self::NoBackup { .. } | Self::TooOld { .. } | Self::NoName { .. }
         )
     }
 

@@ -27,13 +27,14 @@ pub(crate) enum InvalidManifest {
 pub struct BackupManifest {
     pub version: u32,
     /// When the backup began, in milliseconds since 1970. It is also in the manifest's name. The
-    /// files in `files` were read after this time, and the log after them.
+    /// files in `files` were read after this time, and the log was read after those files.
     pub time: i64,
-    /// When the log last had a gap or was truncated, or 0 if never. Backups before this time have
-    /// messages that the current log lacks, so they are pruned only on request.
+    /// The time of the first backup after the log last had a gap or was truncated, or 0 if that
+    /// never happened. Earlier backups have messages that the current log lacks, so they are pruned
+    /// only on request.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub continuous_since: i64,
-    /// The log is that of a dledger group.
+    /// Whether the log is that of a dledger group.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dledger: bool,
     /// Size in bytes of each file of the CommitLog, or 0 if there was none.
@@ -66,8 +67,8 @@ pub struct NamedBackup {
     pub time: i64,
     /// The total size of the backup's objects, including those that it shares with other backups.
     pub bytes: u64,
-    /// Identifies who requested the backup. If another requester reuses the name, it refers to a
-    /// different backup.
+    /// Identifies who requested the backup. With it, a requester can tell its own backup from
+    /// another one that was made under the same name.
     #[serde(rename = "id")]
     pub requester_id: String,
     /// The time until which the backup is kept, in milliseconds since 1970. `None` keeps it
@@ -85,6 +86,7 @@ pub struct BackupCommitLogPart {
     pub object: BackupObjectDescriptor,
 }
 
+/// Identifies the content of an object, and the backup that uploaded it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupObjectDescriptor {
     /// The time of the backup that uploaded the object.
@@ -127,12 +129,14 @@ pub(crate) fn is_file_name(name: &str) -> bool {
     !matches!(name, "" | "." | "..") && !name.contains(['/', '\0'])
 }
 
-pub(crate) fn object_name(since: i64, path: &str) -> String {
-    format!("objects/{since:015}/{path}")
+/// The name of the object that holds the store's file `path`, as uploaded by the backup made at
+/// `backup_time_ms`.
+pub(crate) fn object_name(backup_time_ms: i64, path: &str) -> String {
+    format!("objects/{backup_time_ms:015}/{path}")
 }
 
-/// The time in the name of an object.
-pub(crate) fn since(name: &str) -> Option<i64> {
+/// The time of the backup that uploaded an object, taken from the object's name.
+pub(crate) fn object_time(name: &str) -> Option<i64> {
     let (time, _) = name.strip_prefix("objects/")?.split_once('/')?;
     time.parse().ok()
 }
@@ -193,15 +197,17 @@ impl BackupManifest {
             .ok_or(InvalidManifest::Damaged)
     }
 
-    /// Whether the sizes, the order of the log parts and the file paths are ones that a backup can have.
+    /// Whether the sizes, the order of the log parts and the file paths are ones that a backup can
+    /// have.
     fn is_consistent(&self) -> bool {
-        // The sizes are checked before the order, because `range` adds them.
+        // Check the sizes before the order, because `range` adds a position and a length, which
+        // could overflow.
         (self.segment_size > 0 || self.log.is_empty())
             && self.has_possible_sizes()
             && self
                 .log
                 .is_sorted_by(|a, b| a.range().end <= b.start_phy_offset)
-            && self.files.keys().all(|path| Self::may_have(path))
+            && self.files.keys().all(|path| Self::is_allowed_path(path))
     }
 
     /// Whether positions and lengths can be added without overflow.
@@ -216,7 +222,7 @@ impl BackupManifest {
 
     /// Whether a backup may contain a file with this path. This keeps a restore from writing
     /// outside its target directory.
-    fn may_have(path: &str) -> bool {
+    fn is_allowed_path(path: &str) -> bool {
         path.split_once('/')
             .is_some_and(|(directory, name)| STATE_DIRS.contains(&directory) && is_file_name(name))
     }

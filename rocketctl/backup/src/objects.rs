@@ -96,7 +96,7 @@ impl BackupRepository {
 
     /// Starts to report the progress of a transfer of `total` bytes. Call the returned closure with
     /// the length of each finished part.
-    pub(crate) fn track(&self, total: u64) -> impl FnMut(u64) {
+    pub(crate) fn track_progress(&self, total: u64) -> impl FnMut(u64) {
         let mut transferred = 0;
         (self.on_progress)(transferred, total);
         move |bytes| {
@@ -162,8 +162,8 @@ impl BackupRepository {
 
     pub(crate) async fn put(&self, name: &str, bytes: Vec<u8>) -> Result<(), BackupError> {
         // The objects contain passwords, and `object_store` cannot set the mode of its files, so
-        // their directory is made private. Its parent may be shared with others, and is left as it
-        // is.
+        // make the directory `objects` private. The repository's own directory may be shared with
+        // other users, so its mode is not changed.
         if let Some(local) = &self.local_dir {
             let objects = local.join(OBJECTS);
             store::ensure_private_dir(&objects).map_err(BackupError::io("create", &objects))?;
@@ -186,9 +186,11 @@ impl BackupRepository {
         }
     }
 
-    /// Records that a store with a different log was rejected after the backup `newest`. The marker
-    /// is needed because the two logs can no longer be compared once retention has deleted the
-    /// start of the store's log.
+    /// Records that a store with a different log was rejected after the backup `newest`.
+    ///
+    /// Once retention has deleted the start of that store's log, the two logs can no longer be
+    /// compared. Without the marker, the store would then be taken for a continuation of the
+    /// backup.
     pub(crate) async fn mark_conflict(&self, newest: &BackupManifest) -> Result<(), BackupError> {
         if !self.has_conflict(newest).await? {
             self.put(&conflict_marker(newest), Vec::new()).await?;
@@ -340,7 +342,8 @@ impl BackupRepository {
         Ok(names)
     }
 
-    /// The names of all manifests, sorted by time.
+    /// The names of all manifests, sorted by time. If `after` is given, only the manifests after
+    /// the one with that name are listed.
     pub(crate) async fn manifests(&self, after: Option<&str>) -> Result<Vec<String>, BackupError> {
         let mut names = self.list("backups", after).await?;
         names.retain(|name| BackupManifest::time_of(name).is_some());
@@ -353,7 +356,7 @@ fn conflict_marker(newest: &BackupManifest) -> String {
 }
 
 /// The text of the innermost cause of an error. The outer errors only repeat it, together with long
-/// addresses.
+/// addresses. If S3 credentials are missing, the text says so before it gives the cause.
 fn reason(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {
@@ -386,7 +389,7 @@ fn local_path(url: &str) -> Option<PathBuf> {
 #[derive(Debug)]
 pub struct ReloadingBackupRepository {
     url: String,
-    /// The open repository, after the checksum of the S3 settings with which it was opened.
+    /// The checksum of the S3 settings, and the repository that was opened with these settings.
     cached: Option<(String, BackupRepository)>,
 }
 

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
-use crate::manifest::{BackupCommitLogPart, BackupManifest, object_name, since};
+use crate::manifest::{BackupCommitLogPart, BackupManifest, object_name, object_time};
 
 /// The maximum size in bytes of a CommitLog part, which is one object. Two parts are in memory at
 /// once.
@@ -35,20 +35,20 @@ pub(crate) fn normalized(bytes: &[u8], is_dledger: bool) -> Vec<u8> {
     bytes
 }
 
-/// The end of the object that contains this position. Each file of the log is divided into objects
-/// of `max_part` bytes.
-fn object_end(position: u64, segment_size: u64, max_part: u64) -> u64 {
+/// The log position at which a full part that contains `position` ends. Each file of the log is
+/// divided into parts of `max_part` bytes, and its last part may be shorter.
+fn end_of_full_part(position: u64, segment_size: u64, max_part: u64) -> u64 {
     let file_start = position - position % segment_size;
     let offset_in_file = position - file_start;
     file_start + (offset_in_file - offset_in_file % max_part + max_part).min(segment_size)
 }
 
-/// Decides what to upload of a log that ends at `end`. Returns how many of the saved parts remain,
-/// and the ranges that follow them.
+/// Decides what to upload of a log that spans `start..end`. Returns how many of the leading
+/// `saved_parts` are kept, and the ranges to upload after them.
 ///
-/// A trailing part that is not full is uploaded again together with the new bytes, if they fill it
-/// or are more than half as long as the part. So there are never many small parts, and a full part
-/// is never uploaded again.
+/// A trailing part that is not full is uploaded again together with the new bytes, if the new bytes
+/// fill it or are more than half as long as the part. So there are never many small parts, and a
+/// full part is never uploaded again.
 pub fn new_parts(
     saved_parts: &[BackupCommitLogPart],
     start: u64,
@@ -62,21 +62,28 @@ pub fn new_parts(
         return (kept_count, Vec::new());
     }
 
-    // Merge the trailing parts into the new bytes.
+    // Merge trailing parts into the bytes to upload, which are `position..end`.
     while let Some(last) = saved_parts[..kept_count].last() {
-        let full_part_end = object_end(last.start_phy_offset, segment_size, max_part);
+        let full_part_end = end_of_full_part(last.start_phy_offset, segment_size, max_part);
         let is_full = position >= full_part_end;
-        if is_full || (end < full_part_end && last.object.length >= 2 * (end - position)) {
+        if is_full {
             break;
         }
+
+        let new_bytes_fill_part = end >= full_part_end;
+        let should_merge = new_bytes_fill_part || 2 * (end - position) > last.object.length;
+        if !should_merge {
+            break;
+        }
+
         position = last.start_phy_offset;
         kept_count -= 1;
     }
 
-    // Split the bytes to upload at the boundaries of objects.
+    // Split the bytes to upload at the boundaries of full parts.
     let mut ranges = Vec::new();
     while position < end {
-        let part_end = object_end(position, segment_size, max_part).min(end);
+        let part_end = end_of_full_part(position, segment_size, max_part).min(end);
         ranges.push(position..part_end);
         position = part_end;
     }
@@ -94,19 +101,21 @@ pub fn choose(times: &[i64], time_ms: Option<i64>) -> Option<(usize, usize)> {
     let Some(time_ms) = time_ms else {
         return Some((newest, newest));
     };
-    let state = times
+    let state_index = times
         .partition_point(|time| *time <= time_ms)
         .checked_sub(1)?;
-    let log = times.partition_point(|time| *time < time_ms.saturating_add(SYNC_DELAY_MS));
-    Some((state, log.min(newest)))
+    let log_index = times.partition_point(|time| *time < time_ms.saturating_add(SYNC_DELAY_MS));
+    Some((state_index, log_index.min(newest)))
 }
 
 /// The number of bytes at the start of a segment that distinguishes logs: the header of a record,
 /// with its checksum, hosts and timestamps.
 pub(crate) const RECORD_HEADER_BYTES: u64 = 88;
-/// The number of bytes at the start of a segment that distinguishes Raft logs, which all begin with
-/// the same entries. Their backups have only committed entries, so the backups of one group never
-/// differ once they are [`normalized`].
+/// The number of bytes at the start of a segment that distinguishes Raft logs. One record header is
+/// not enough, because all Raft logs begin with the same entries.
+///
+/// Backups have only committed entries, so the backups of one group never differ in these bytes
+/// once they are [`normalized`].
 pub(crate) const RAFT_HEAD_BYTES: u64 = 1 << 20;
 
 /// What is known about the backup of one broker of a group.
@@ -114,8 +123,9 @@ pub(crate) const RAFT_HEAD_BYTES: u64 = 1 << 20;
 pub struct RestoreCandidateFreshness {
     /// The end of the saved log.
     pub end_phy_offset: u64,
-    /// The version of the saved users file. A slave copies this file some seconds after the log,
-    /// and a cluster with new Secrets has only the permissions in this file.
+    /// The version of the saved users file. It can differ between backups with the same log,
+    /// because a slave copies this file some seconds after the log. The newest matters, because a
+    /// cluster that is restored with new Secrets has only the permissions in this file.
     pub users_file_version: i64,
     /// The time at which the consumer offsets were saved.
     pub consumer_offsets_time_ms: i64,
@@ -154,16 +164,18 @@ pub fn unused<'a>(
         .flat_map(BackupManifest::objects)
         .map(|(name, _)| name)
         .collect();
-    let is_unused =
-        |name: &&str| since(name).is_some_and(|time| time < oldest.time) && !used.contains(*name);
+    let is_unused = |name: &&str| {
+        object_time(name).is_some_and(|time| time < oldest.time) && !used.contains(*name)
+    };
     names.filter(is_unused).collect()
 }
 
 /// Adds to the JSON table `table` of the file `older` the rows that only the file `newer` has.
 ///
-/// Returns `None` if there are no such rows, or if one of the files has no such table. It also
-/// returns `None` if both files begin with a checksum: their broker has the table in its log, and
-/// would prefer a changed file to the log.
+/// Returns the new content of `older`, or `None` if it should stay as it is. That is the case if
+/// there are no rows to add, if one of the files has no such table, or if both files begin with a
+/// checksum. A broker that writes such a checksum has the table in its log, and would prefer a
+/// changed file to the log.
 pub fn add_rows(older: &[u8], newer: &[u8], table: &str) -> Option<Vec<u8>> {
     if [older, newer]
         .iter()

@@ -1,6 +1,6 @@
 use std::collections::BTreeSet;
 
-use crate::manifest::{BackupManifest, since};
+use crate::manifest::{BackupManifest, object_time};
 use crate::{BackupError, BackupRepository, plan};
 
 /// Result of [`prune`].
@@ -20,7 +20,10 @@ pub async fn prune(
     prune_from(repository, 0, since_ms, now_ms).await
 }
 
-/// Like [`prune`], but leaves backups and objects from before `first_ms` alone.
+/// Deletes the backups that no restore to `since_ms` or later needs, and the objects that only they
+/// use. A named backup remains until its name expires.
+///
+/// Unlike [`prune`], this never deletes backups and objects from before `first_ms`.
 pub(crate) async fn prune_from(
     repository: &BackupRepository,
     first_ms: i64,
@@ -40,19 +43,21 @@ pub(crate) async fn prune_from(
         }
     }
 
-    // Find the oldest backup that a restore to `since_ms` needs.
-    let mut names = repository.manifests(None).await?;
-    names.retain(|name| BackupManifest::time_of(name) >= Some(first_ms));
-    let times: Vec<i64> = names
+    // Find the oldest backup that a restore to `since_ms` needs. If all backups are newer than
+    // `since_ms`, there is nothing to delete.
+    let mut manifest_names = repository.manifests(None).await?;
+    manifest_names.retain(|name| BackupManifest::time_of(name) >= Some(first_ms));
+    let times: Vec<i64> = manifest_names
         .iter()
         .filter_map(|name| BackupManifest::time_of(name))
         .collect();
     let Some((oldest_index, _)) = plan::choose(&times, Some(since_ms)) else {
         return Ok(BackupPruneSummary::default());
     };
-    let oldest_manifest = repository.manifest(&names[oldest_index]).await?;
+    let oldest_manifest = repository.manifest(&manifest_names[oldest_index]).await?;
 
-    let (kept_names, expired_names): (Vec<&String>, Vec<&String>) = names[..oldest_index]
+    // Of the backups before that one, only the named ones are kept.
+    let (kept_names, expired_names): (Vec<&String>, Vec<&String>) = manifest_names[..oldest_index]
         .iter()
         .partition(|name| named_manifests.contains(*name));
     let mut kept_manifests = Vec::new();
@@ -65,8 +70,9 @@ pub(crate) async fn prune_from(
         repository.delete(name).await?;
     }
 
+    // Delete the objects that none of the remaining backups uses.
     let mut objects = repository.list("objects", None).await?;
-    objects.retain(|name| since(name) >= Some(first_ms));
+    objects.retain(|name| object_time(name) >= Some(first_ms));
     let unused = plan::unused(
         objects.iter().map(String::as_str),
         &oldest_manifest,

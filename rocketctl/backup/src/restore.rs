@@ -88,8 +88,13 @@ pub async fn sizes(
     Ok(sizes)
 }
 
-/// Finds the backups that a restore needs: one for the state, and one for the log.
-async fn find(
+/// Finds the backups that a restore to `point` needs, and returns their manifests as
+/// `(state, log)`.
+///
+/// `state` provides the topics, groups and offsets, and is not newer than `point`. `log` provides
+/// the messages. It may be a later backup, because only that contains all messages up to `point`.
+/// Without a suitable later backup, both are the same.
+async fn find_manifests(
     repository: &BackupRepository,
     point: &RestorePoint,
 ) -> Result<(BackupManifest, BackupManifest), BackupError> {
@@ -113,7 +118,7 @@ async fn find(
         .filter_map(|name| BackupManifest::time_of(name))
         .collect();
     if times.is_empty() {
-        return Err(BackupError::None {
+        return Err(BackupError::NoBackup {
             url: repository.url(),
         });
     }
@@ -124,8 +129,9 @@ async fn find(
     let state_name = &names[state_index];
     let state = repository.manifest(state_name).await?;
 
-    // Take the newest candidate that continues the log of `state`. Later ones may be backups of a
-    // log that was truncated.
+    // For the log, take the newest backup up to `log_index` that continues the log of `state`. A
+    // backup with another `continuous_since` was made after a truncation or a gap, and is skipped.
+    // If there is no such backup, use the log of `state` itself.
     let mut log_names = names[state_index + 1..=log_index.max(state_index)]
         .iter()
         .rev();
@@ -138,13 +144,15 @@ async fn find(
             break candidate;
         }
     };
-    if log.start() <= state.end_phy_offset {
+
+    let is_contiguous = log.start() <= state.end_phy_offset;
+    if is_contiguous {
         return Ok((state, log));
     }
 
-    // There is a gap between the two logs. Either the messages in it were never saved, or the
-    // backups in between were pruned and `state` remains only because it has a name. In that case
-    // it is not the state that the user asks for.
+    // `log` starts after the log of `state` ends. If `state` has a name, the backups in between may
+    // have been pruned, so `state` may be much older than the requested time: fail. Otherwise the
+    // messages in the gap were never saved, and `state` is restored with its own log.
     for name in repository.names().await? {
         let named = repository.named(&name).await?;
         if named.is_some_and(|backup| backup.manifest == *state_name) {
@@ -161,7 +169,7 @@ pub async fn log_manifest(
     repository: &BackupRepository,
     point: &RestorePoint,
 ) -> Result<BackupManifest, BackupError> {
-    Ok(find(repository, point).await?.1)
+    Ok(find_manifests(repository, point).await?.1)
 }
 
 /// Whether two backups are of different logs, judging by the start of the oldest segment that both
@@ -225,7 +233,13 @@ async fn users_version(
 }
 
 /// Chooses the most complete of the backups of all brokers of one group (see
-/// [`plan::most_complete`]).
+/// [`plan::most_complete`]). `members` has the repository of each broker. Returns `None` if
+/// `members` is empty.
+///
+/// # Errors
+///
+/// Fails if no member has a backup for `point`, if a repository cannot be read, or if the chosen
+/// backup is of another log than one of the others.
 pub async fn most_complete(
     members: impl IntoIterator<Item = BackupRepository>,
     point: &RestorePoint,
@@ -234,7 +248,7 @@ pub async fn most_complete(
     let mut candidates = Vec::new();
     let mut absence_error = None;
     for member in members {
-        match find(&member, point).await {
+        match find_manifests(&member, point).await {
             Ok((state, log)) => {
                 candidates.push(plan::RestoreCandidateFreshness {
                     end_phy_offset: log.end_phy_offset,
@@ -243,7 +257,8 @@ pub async fn most_complete(
                 });
                 backups.push((member, log));
             }
-            // This broker joined later, or was not asked to make the named backup.
+            // Skip a member without a backup for `point`: it joined later, or was not asked to make
+            // the named backup. The error is returned only if no member has a backup.
             Err(error) if error.is_absence() => absence_error = Some(error),
             Err(error) => return Err(error),
         }
@@ -253,7 +268,8 @@ pub async fn most_complete(
         return absence_error.map_or(Ok(None), Err);
     };
 
-    // Comparing positions only makes sense if all backups are of the same log.
+    // `most_complete` has compared log positions, which only makes sense if all backups are of the
+    // same log. Check that they are.
     let best = backups.swap_remove(best_index);
     for other in &backups {
         if logs_differ(&best, other).await == Some(true) {
@@ -266,17 +282,21 @@ pub async fn most_complete(
     Ok(Some(best.0))
 }
 
-/// Reads all objects that a restore would read, and compares their checksums.
+/// Reads all objects that a restore would read, and verifies their checksums. A missing or damaged
+/// object is reported as a fault in the summary, not as an error.
 pub async fn verify(
     repository: &BackupRepository,
     point: impl Into<RestorePoint>,
 ) -> Result<BackupVerifySummary, BackupError> {
-    let (state, log) = find(repository, &point.into()).await?;
+    let (state, log) = find_manifests(repository, &point.into()).await?;
 
     let files = state
         .files
         .iter()
         .filter_map(|(path, object)| Some((plan::file_name(&state, path)?, object)));
+
+    // A restore also reads the topics and groups of the log's backup, if that is not the backup of
+    // the state.
     // A restore also reads the metadata of the log's backup, if that is another one.
     let newer_paths: &[(&str, &str)] = if log.time == state.time {
         &[]
@@ -288,6 +308,7 @@ pub async fn verify(
         .filter_map(|(path, _)| Some((plan::file_name(&log, path)?, log.files.get(*path)?)));
     let parts = log.log.iter().map(|part| (part.name(), &part.object));
 
+    // Each check yields the number of intact bytes, and the fault if there is one.
     let checks =
         futures::stream::iter(files.chain(newer_files).chain(parts)).map(async |(name, object)| {
             match repository.read(&name, object).await {
@@ -305,8 +326,8 @@ pub async fn verify(
     })
 }
 
-/// Restores the store of a broker into an empty directory. If the restore fails, no broker can
-/// start with what it leaves behind, and another call starts over.
+/// Restores the store of a broker into the empty directory `to`. If the restore fails, no broker
+/// can start with what it leaves behind, and another call starts over.
 ///
 /// To restore the backup of a dledger group, pass the id of a member of the new group
 /// (`dLegerSelfId`) as `member`. Every member can be restored, even from different backups of the
@@ -322,8 +343,10 @@ pub async fn restore(
         RestorePoint::Time(time) => Some(time),
         RestorePoint::Newest | RestorePoint::Name(_) => None,
     };
-    let (state, log) = find(from, &point).await?;
+    let (state, log) = find_manifests(from, &point).await?;
 
+    // `member` must be given exactly for a dledger log. It becomes part of a directory name, so it
+    // must not contain a path.
     let url = || from.url();
     let log_directory = match (member, log.dledger) {
         (None, false) => "commitlog".to_owned(),
@@ -337,23 +360,25 @@ pub async fn restore(
     }
 
     // Download everything into the staging directory.
-    let staging_dir = prepare(to)?;
+    let staging_dir = prepare_staging_dir(to)?;
     let mut restored_bytes = restore_files(from, &state, &log, &staging_dir).await?;
     let log_path = staging_dir.join(&log_directory);
     restored_bytes += download_log(from, &log, &log_path).await?;
 
+    // Cut the log at the requested time, and prepare a dledger log for its new group.
     let end_phy_offset = if log.log.is_empty() {
         log.end_phy_offset
     } else {
         finalize_log(log_path, &state, &log, at_ms).await?
     };
 
-    // After this rename, `has_store` can finish the restore if it is interrupted.
+    // Mark the download as complete by renaming its directory, and then move the content into
+    // place. If the move is interrupted, `has_store` finishes it.
     let complete_dir = to.join(COMPLETE_DIR);
     sync(&staging_dir)?;
     fs::rename(&staging_dir, &complete_dir).map_err(BackupError::io("move", &staging_dir))?;
     sync(to)?;
-    finish(&complete_dir, to)?;
+    move_into_place(&complete_dir, to)?;
 
     Ok(RestoreSummary {
         metadata_time_ms: state.time,
@@ -374,8 +399,9 @@ async fn restore_files(
         let name = object_name(object.backup_time_ms, path);
         let mut content = repository.read(&name, object).await?.to_vec();
 
-        // Messages may belong to topics that were created after the state was saved, so these are
-        // added from the log's backup. A dledger group has its topics in the log itself.
+        // The restored log may have messages of topics that were created after `state` was saved.
+        // So if `log` is a later backup, add its new topics and groups to their files. A dledger
+        // group does not need this, because it has them in the log itself.
         if !log.dledger
             && log.time != state.time
             && let Some((_, table)) = METADATA_FILES.iter().find(|(file, _)| file == path)
@@ -401,8 +427,9 @@ async fn download_log(
     fs::create_dir_all(directory).map_err(BackupError::io("create", directory))?;
 
     let downloads =
-        futures::stream::iter(&log.log).map(|part| download(repository, directory, log, part));
-    let mut advance = repository.track(log.log.iter().map(|part| part.object.length).sum());
+        futures::stream::iter(&log.log).map(|part| download_part(repository, directory, log, part));
+    let mut advance =
+        repository.track_progress(log.log.iter().map(|part| part.object.length).sum());
     downloads
         .buffered(CONCURRENT_TRANSFERS)
         .inspect_ok(|bytes| advance(*bytes))
@@ -410,8 +437,8 @@ async fn download_log(
         .await
 }
 
-/// Truncates the downloaded log at the time `at_ms`, and prepares a Raft log for its new group.
-/// Returns the new end of the log.
+/// Removes the messages after the time `at_ms`, if given, from the downloaded log, and prepares a
+/// dledger log for its new group. Returns the new end of the log.
 async fn finalize_log(
     directory: PathBuf,
     state: &BackupManifest,
@@ -452,7 +479,7 @@ fn entries(directory: &Path) -> Result<Vec<OsString>, BackupError> {
 
 /// Checks that the directory is empty, except for the remains of an unfinished restore. Returns a
 /// new, empty staging directory in it.
-fn prepare(to: &Path) -> Result<PathBuf, BackupError> {
+fn prepare_staging_dir(to: &Path) -> Result<PathBuf, BackupError> {
     fs::create_dir_all(to).map_err(BackupError::io("create", to))?;
     if !entries(to)?.is_empty() {
         return Err(BackupError::NotEmpty {
@@ -489,9 +516,9 @@ fn write_file(path: &Path, bytes: &[u8]) -> Result<(), BackupError> {
     .map_err(BackupError::io("write", path))
 }
 
-/// Writes a part of the log to its segment file, which is extended to its full size. The file is
-/// synced later, by `store::truncate_log`.
-async fn download(
+/// Downloads a part of the log into its segment file, which is extended to its full size. Returns
+/// the length of the part. The file is synced later, in [`finalize_log`].
+async fn download_part(
     repository: &BackupRepository,
     directory: &Path,
     log: &BackupManifest,
@@ -532,7 +559,7 @@ async fn download(
 pub fn has_store(directory: &Path) -> Result<bool, BackupError> {
     let complete = directory.join(COMPLETE_DIR);
     if complete.exists() {
-        finish(&complete, directory)?;
+        move_into_place(&complete, directory)?;
     }
     match entries(directory) {
         Err(BackupError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
@@ -543,7 +570,7 @@ pub fn has_store(directory: &Path) -> Result<bool, BackupError> {
 }
 
 /// Moves the content of `complete` into `to`, the log last.
-fn finish(complete: &Path, to: &Path) -> Result<(), BackupError> {
+fn move_into_place(complete: &Path, to: &Path) -> Result<(), BackupError> {
     let mut names = entries(complete)?;
     names.sort_by_key(|name| name != "timers" && name != "config");
     for name in names {

@@ -28,12 +28,15 @@ const PREFIX: &str = "AWS_";
 /// so that credentials cannot be logged.
 pub(crate) struct S3Settings {
     values: BTreeMap<String, String>,
-    /// The settings directory is empty. The client must then not fall back to the machine's IAM
-    /// role, because the endpoint may be missing, too.
+    /// Whether a settings directory is configured, but is missing or empty, as when its Secret does
+    /// not exist. The client must then not fall back to the machine's IAM role: the Secret may also
+    /// hold the endpoint, so the requests could go to the wrong server.
     lacks_secret: bool,
 }
 
 impl S3Settings {
+    /// Reads the `AWS_…` environment variables, and then the files in the settings directory, which
+    /// override them.
     pub(crate) fn read() -> Result<Self, BackupError> {
         let variables = std::env::vars_os()
             .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
@@ -42,14 +45,17 @@ impl S3Settings {
         let mut lacks_secret = false;
         if let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) {
             let files = read_files(Path::new(&directory));
+
+            // A mounted volume has entries of the kubelet, whose names begin with two dots. If
+            // there are no others, the Secret is missing or empty.
             // The names of the kubelet's own entries begin with two dots.
             let mut entries = fs::read_dir(&directory).into_iter().flatten().flatten();
             lacks_secret =
                 entries.all(|entry| entry.file_name().to_string_lossy().starts_with(".."));
             let files = files.map_err(BackupError::io("read", directory))?;
 
-            // A session token belongs to one access key, so it is not combined with a key from a
-            // file.
+            // A session token belongs to one access key. If the key comes from a file, drop the
+            // token of the environment.
             if files.contains_key("AWS_ACCESS_KEY_ID") {
                 values.remove("AWS_SESSION_TOKEN");
             }
@@ -66,16 +72,21 @@ impl S3Settings {
         checksum(format!("{:?} {}", self.values, self.lacks_secret).as_bytes())
     }
 
+    /// Builds a client for the bucket in `url`. It uses the access key in the settings, or else the
+    /// IAM role of the machine or pod.
     pub(crate) fn client(&self, url: &str) -> object_store::Result<AmazonS3> {
-        // Another part of the program may have installed the crypto provider already.
+        // Ignore the error, which only means that another part of the program has installed the
+        // crypto provider already.
         let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
 
+        // Trust the private CAs of the settings, in addition to the system's certificates.
         let mut roots = match self.values.get(AUTHORITIES) {
             Some(text) => Certificate::from_pem_bundle(text.as_bytes())?,
             None => Vec::new(),
         };
         if rustls_native_certs::load_native_certs().certs.is_empty() {
-            // The container image has no certificates of its own.
+            // The system has no certificates, as in our container image. Use the built-in public
+            // roots.
             let public = webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter();
             roots.extend(public.filter_map(|root| Certificate::from_der(root).ok()));
         }
@@ -92,6 +103,8 @@ impl S3Settings {
             .with_client_options(options)
             .with_retry(retry);
 
+        // `object_store` knows each `AWS_…` setting under its lowercase name. Unknown names are
+        // ignored.
         for (name, value) in &self.values {
             if name.starts_with("AWS_ENDPOINT") && value.starts_with("http://") {
                 builder = builder.with_allow_http(true);
@@ -107,7 +120,9 @@ impl S3Settings {
             return Ok(client);
         }
 
-        // Without a key the client asks for a role's credentials. Tag the errors of that request.
+        // Without an access key, the client asks for the credentials of an IAM role. Build it again
+        // with a wrapper around its provider, so that a failure is reported as missing credentials.
+        // If the Secret is missing, the wrapper gets no provider and always fails.
         let provider =
             RoleCredentialProvider((!self.lacks_secret).then(|| Arc::clone(client.credentials())));
         builder.with_credentials(Arc::new(provider)).build()
@@ -120,7 +135,8 @@ impl S3Settings {
 pub(crate) struct MissingS3Credentials(#[source] pub(crate) object_store::Error);
 
 /// Wraps the errors of `object_store`'s credential provider in [`MissingS3Credentials`], because
-/// they otherwise have the same type as S3 errors.
+/// they otherwise have the same type as S3 errors. With `None`, which stands for a missing Secret,
+/// every request for credentials fails.
 #[derive(Debug)]
 struct RoleCredentialProvider(Option<AwsCredentialProvider>);
 

@@ -188,7 +188,7 @@ async fn backups_are_incremental_and_each_restores_its_point_in_time() {
     let mut rig = BackupFixture::new();
     assert!(matches!(
         rig.restore(None).await,
-        Err(BackupError::None { .. })
+        Err(BackupError::NoBackup { .. })
     ));
     let times = [100_000, 200_000, 300_000];
     for at in times {
@@ -360,7 +360,10 @@ async fn the_most_complete_backup_of_a_group_is_chosen() {
     let point = RestorePoint::Newest;
     let all = [behind.objects.clone(), ahead.objects.clone()];
     let none = most_complete(all.clone(), &point).await;
-    assert!(matches!(none, Err(BackupError::None { .. })), "{none:?}");
+    assert!(
+        matches!(none, Err(BackupError::NoBackup { .. })),
+        "{none:?}"
+    );
     behind.send(50);
     behind.back_up(200_000).await;
     let chosen = async || {

@@ -1,9 +1,9 @@
 //! Encodes the requests of the load generator, and reads the few parts of the responses that it
 //! needs.
 //!
-//! There is one frame for each slot (a slot is one request in flight). Only the counter in the
-//! unique key changes with each request, and for pulls the offset. All signed requests are built
-//! before the measurement.
+//! There is one frame for each slot (a slot is one request in flight). Only a few fields of fixed
+//! length change with each request, such as the counter in the unique key and the offset of a pull.
+//! All signed requests are built before the measurement.
 
 use protocol::RemotingCommand;
 use remoting::signature::Credentials;
@@ -12,7 +12,8 @@ use remoting::signature::Credentials;
 /// producers.
 const UNIQ_KEY_PREFIX: &str = "7F00000100002A139A5518B4AAC2";
 
-/// A request frame. Its variable parts have a fixed length.
+/// A request frame whose variable fields have a fixed length, so that they can be overwritten in
+/// place. Each position is an index into `bytes`, or `None` if the request has no such field.
 pub(crate) struct BenchRequestTemplate {
     bytes: Vec<u8>,
     unique_key_counter_pos: Option<usize>,
@@ -20,13 +21,12 @@ pub(crate) struct BenchRequestTemplate {
     born_timestamp_pos: Option<usize>,
     /// Position of the queue id, if it changes with each message, and the number of queues.
     queue_id_pos_and_count: Option<(usize, u32)>,
-    /// The position and the number of the digits that stand for the message's number, if a property
-    /// has them (see [`NUMBER`]).
+    /// The position and the length of the [`NUMBER`] placeholder, if a property contains it.
     message_number_span: Option<(usize, usize)>,
 }
 
-/// Stands for the last three digits of a message's number in its properties. Each further `#` is
-/// one more digit.
+/// A placeholder in the properties of a message, which is replaced by the last three digits of the
+/// message's number. Each further `#` adds one digit.
 pub const NUMBER: &str = "###";
 
 /// The number of digits of a queue id that changes with each message. Java accepts leading zeros.
@@ -142,7 +142,8 @@ impl BenchRequestTemplate {
 
         BenchRequestTemplate {
             bytes: frame(header, body).0,
-            // The new properties come after the time and the queue, so only the counter moves.
+            // The new properties are inserted after the born timestamp and the queue id, so only
+            // the position of the unique key's counter changes.
             unique_key_counter_pos: self.unique_key_counter_pos.map(|pos| pos + escaped.len()),
             message_number_span: number_span.map(|(start, digits)| (8 + tags_pos + start, digits)),
             ..self
@@ -167,7 +168,7 @@ impl BenchRequestTemplate {
         }
     }
 
-    /// PULL_MESSAGE (11) of up to `count` messages.
+    /// PULL_MESSAGE (11) of up to `count` messages. [`Self::write`] fills in the queue offset.
     pub(crate) fn pull(
         topic: &str,
         queue: u32,
@@ -187,7 +188,8 @@ impl BenchRequestTemplate {
         let before_offset = format!(
             r#"{{"code":11,"extFields":{{"commitOffset":"0","consumerGroup":"bench","expressionType":"{kind}","maxMsgNums":"{count}","queueId":"{queue}","queueOffset":""#
         );
-        // The offset has a fixed length. Leading zeros are valid inside a JSON string.
+        // The zeros reserve 12 digits for the queue offset. Leading zeros are valid, because the
+        // number is inside a JSON string.
         let header = format!(
             r#"{before_offset}000000000000","subVersion":"0","subscription":"{subscription}","suspendTimeoutMillis":"{wait_ms}","sysFlag":"{flag}","topic":"{topic}"}},"flag":0,"language":"JAVA","opaque":{},"serializeTypeCurrentRPC":"JSON","version":409}}"#,
             FIRST_OPAQUE + slot
@@ -232,11 +234,14 @@ impl BenchRequestTemplate {
     ) -> serde_json::Result<Vec<Vec<u8>>> {
         (1..=count)
             .map(|counter| {
+                // Fill in the variable fields of `self.bytes`. The copy that `write` appends is not
+                // needed.
                 self.write(counter, 0, now_ms + counter, &mut Vec::new());
                 let header = self.header();
                 let body = self.bytes[8 + header.len()..].to_vec();
 
-                // Sign a command that has the same fields and body.
+                // The signature covers the fields and the body, so compute it on a command that has
+                // the same ones.
                 let header_json: serde_json::Value = serde_json::from_str(&header)?;
                 let mut request = RemotingCommand::request(0).with_body(body.clone());
                 for (name, value) in header_json["extFields"].as_object().into_iter().flatten() {
@@ -293,8 +298,8 @@ pub(crate) fn acknowledge(
     group: &str,
     out: &mut Vec<u8>,
 ) -> u64 {
-    // An entry of `startOffsetInfo` has the queue id in its second field, and the start offset in
-    // its third.
+    // `startOffsetInfo` has an entry for each queue, separated by semicolons. An entry is
+    // `<retry flag> <queue id> <start offset>`.
     let start_offsets = popped.text("startOffsetInfo").unwrap_or_default();
     let start_offset_of = |queue: u32| {
         start_offsets
@@ -321,6 +326,8 @@ pub(crate) fn acknowledge(
         let offset = u64::from_be_bytes(*offset);
         let start = start_offset_of(queue).unwrap_or("0");
 
+        // `extraInfo` is the receipt handle: start offset, pop time, invisible time, revive queue,
+        // retry flag, broker name, queue id and queue offset.
         let header = format!(
             r#"{{"code":200051,"extFields":{{"consumerGroup":"{group}","extraInfo":"{start} {pop_time} {INVISIBLE_MS} {revive_queue_id} 0 bench {queue} {offset}","offset":"{offset}","queueId":"{queue}","topic":"{topic}"}},"flag":0,"language":"JAVA","opaque":{},"serializeTypeCurrentRPC":"JSON","version":475}}"#,
             FIRST_OPAQUE + popped.request_slot_index
@@ -339,7 +346,7 @@ pub(crate) fn acknowledge(
 /// false if the response does not belong to a half message.
 pub(crate) fn end_transaction(half_message: &BenchResponseView<'_>, out: &mut Vec<u8>) -> bool {
     let (Some(queue_offset), Some(position)) =
-        (half_message.field("queueOffset"), half_message.position())
+        (half_message.field("queueOffset"), half_message.phy_offset())
     else {
         return false;
     };
@@ -377,7 +384,10 @@ pub(crate) struct BenchResponseView<'a> {
 impl<'a> BenchResponseView<'a> {
     /// Parses the response at the start of `bytes`, and returns it with its length. Returns `None`
     /// if the response is not complete yet.
-    pub(crate) fn take(bytes: &'a [u8]) -> anyhow::Result<Option<(Self, usize)>> {
+    ///
+    /// A frame consists of its length (4 bytes, which do not count themselves), the header's format
+    /// (1 byte, 0 for JSON), the header's length (3 bytes), the header and the body.
+    pub(crate) fn parse(bytes: &'a [u8]) -> anyhow::Result<Option<(Self, usize)>> {
         let Some(length) = bytes.first_chunk::<4>() else {
             return Ok(None);
         };
@@ -396,6 +406,7 @@ impl<'a> BenchResponseView<'a> {
             anyhow::bail!("a response's header exceeds its frame")
         };
 
+        // The opaque of a request is `FIRST_OPAQUE` plus the index of its slot.
         let code = number(header, b"\"code\":").unwrap_or(-1) as i32;
         let opaque = number(header, b"\"opaque\":").unwrap_or(0);
         let slot = u32::try_from(opaque)
@@ -416,6 +427,7 @@ impl<'a> BenchResponseView<'a> {
         )))
     }
 
+    /// The value of a numeric member of `extFields`.
     pub(crate) fn field(&self, name: &str) -> Option<i64> {
         number(self.header, format!("\"{name}\":\"").as_bytes())
     }
@@ -433,7 +445,7 @@ impl<'a> BenchResponseView<'a> {
     }
 
     /// Position of the message in the log, which is in the last 16 digits of its id.
-    fn position(&self) -> Option<u64> {
+    fn phy_offset(&self) -> Option<u64> {
         let key = b"\"msgId\":\"";
         let id_pos = self.header.windows(key.len()).position(|w| w == key)? + key.len();
         let id = self.header[id_pos..].split(|b| *b == b'"').next()?;
@@ -446,16 +458,19 @@ impl<'a> BenchResponseView<'a> {
         let mut rest = self.body;
         std::iter::from_fn(move || {
             let size = u32::from_be_bytes(*rest.first_chunk()?) as usize;
-            rest.split_off(..size).filter(|_| size >= 4)
+            let record = rest.split_off(..size)?;
+            // A record includes its own size field. A smaller size is malformed.
+            (size >= 4).then_some(record)
         })
     }
 
     /// The number of complete messages in the body of a pull.
-    pub(crate) fn records(&self) -> u64 {
+    pub(crate) fn record_count(&self) -> u64 {
         self.each_record().count() as u64
     }
 
-    pub(crate) fn remark(&self) -> String {
+    /// The whole header as text, for error messages.
+    pub(crate) fn header_text(&self) -> String {
         String::from_utf8_lossy(self.header).into_owned()
     }
 }
@@ -526,7 +541,7 @@ mod tests {
         let mut bytes = (response.len() as u32 + 4).to_be_bytes().to_vec();
         bytes.extend_from_slice(&(response.len() as u32).to_be_bytes());
         bytes.extend_from_slice(response);
-        let (response, _) = BenchResponseView::take(&bytes).unwrap().unwrap();
+        let (response, _) = BenchResponseView::parse(&bytes).unwrap().unwrap();
         let mut out = Vec::new();
         assert!(end_transaction(&response, &mut out));
 
@@ -637,16 +652,16 @@ mod tests {
         let body = [0, 0, 0, 8, 1, 2, 3, 4, 0, 0, 0, 4];
         let (bytes, _) = frame(header, &body);
         assert_eq!(
-            BenchResponseView::take(&bytes[..bytes.len() - 1]).unwrap(),
+            BenchResponseView::parse(&bytes[..bytes.len() - 1]).unwrap(),
             None
         );
-        let (response, used) = BenchResponseView::take(&bytes).unwrap().unwrap();
+        let (response, used) = BenchResponseView::parse(&bytes).unwrap().unwrap();
         assert_eq!(
             (response.code, response.request_slot_index, used),
             (0, 5, bytes.len())
         );
         assert_eq!(response.field("nextBeginOffset"), Some(42));
-        assert_eq!(response.records(), 2);
+        assert_eq!(response.record_count(), 2);
     }
 
     #[test]
@@ -663,7 +678,7 @@ mod tests {
             body.extend_from_slice(&record);
         }
         let (bytes, _) = frame(header, &body);
-        let (response, _) = BenchResponseView::take(&bytes).unwrap().unwrap();
+        let (response, _) = BenchResponseView::parse(&bytes).unwrap().unwrap();
         let mut out = Vec::new();
         assert_eq!(acknowledge(&response, "T", "G", &mut out), 3);
         let last = String::from_utf8_lossy(&out);
@@ -672,7 +687,7 @@ mod tests {
 
     #[test]
     fn a_malformed_response_is_an_error() {
-        assert!(BenchResponseView::take(&[0, 0, 0, 0, 0, 0, 0, 0]).is_err());
-        assert!(BenchResponseView::take(&[0, 0, 0, 8, 0, 0, 0, 99, 1, 2, 3, 4]).is_err());
+        assert!(BenchResponseView::parse(&[0, 0, 0, 0, 0, 0, 0, 0]).is_err());
+        assert!(BenchResponseView::parse(&[0, 0, 0, 8, 0, 0, 0, 99, 1, 2, 3, 4]).is_err());
     }
 }

@@ -31,9 +31,9 @@ use crate::process;
 use crate::socket::{self, BufferedConnection};
 
 /// Longest wait for missing responses at the end of the measurement.
-pub(crate) const DRAIN: Duration = Duration::from_secs(10);
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Identifies the events of the timer of an open loop. Connections are numbered from 0.
-const TICK: u64 = u64::MAX;
+const TIMER_EVENT: u64 = u64::MAX;
 /// The response code of a pull that found no message at its offset (PULL_NOT_FOUND).
 const QUEUE_END: i32 = 19;
 /// The response code of a pull whose filter matched none of the messages that the broker scanned
@@ -58,7 +58,7 @@ pub enum BenchWorkloadKind {
     Transactions {
         body_size: usize,
     },
-    /// Pops messages (5.x) from any queue. With `acknowledge`, each of them is acknowledged by a
+    /// Pops messages (5.x) from any queue. With `acknowledge`, each message is acknowledged by a
     /// request of its own, as Java's consumer does.
     Pop {
         count: u32,
@@ -70,7 +70,8 @@ pub enum BenchWorkloadKind {
 pub struct BenchWorkload {
     pub kind: BenchWorkloadKind,
     pub broker: SocketAddr,
-    /// Clients send or pop with gRPC, at this address.
+    /// If set, clients use gRPC at this address instead of the remoting protocol. They can only
+    /// send or pop.
     pub grpc: Option<SocketAddr>,
     /// If set, sends go to many topics, on which these consumers wait.
     pub subscribers: Option<BenchSubscribers>,
@@ -94,7 +95,7 @@ pub struct BenchWorkload {
     pub requests_per_second: Option<f64>,
     pub warmup: Duration,
     pub duration: Duration,
-    /// The measurement ends early after this many messages, or after a failure.
+    /// If set, the measurement ends early after this many messages, or after the first failure.
     pub message_limit: Option<u64>,
     /// Processes whose CPU time is divided by the number of messages.
     pub broker_pids: Vec<u32>,
@@ -105,7 +106,7 @@ pub struct BenchWorkload {
 }
 
 /// Number of different signed requests of each slot.
-const SIGNED: u64 = 32;
+const SIGNED_REQUESTS_PER_SLOT: u64 = 32;
 
 impl BenchWorkload {
     /// A closed loop of sends, as used by the comparison.
@@ -144,8 +145,8 @@ pub fn accepts_sends(broker: SocketAddr) -> bool {
     .is_ok_and(|report| report.messages > 0 && report.failures == 0)
 }
 
-/// Starts a long poll at the end of each queue of a topic. When this returns, the broker has
-/// accepted all of them. They wait until the returned connection is closed, or `wait` has passed.
+/// Starts a long poll at offset 0 of each queue of an empty topic. When this returns, the broker
+/// has accepted all polls. They wait until the returned connection is closed, or `wait` has passed.
 pub fn waiting_pulls(
     broker: SocketAddr,
     topic: &str,
@@ -154,6 +155,7 @@ pub fn waiting_pulls(
 ) -> Result<TcpStream> {
     let mut stream = TcpStream::connect(broker)?;
 
+    // The slot of each long poll is the id of its queue.
     let mut requests = Vec::new();
     let long_poll = PullOptions {
         filter: None,
@@ -168,9 +170,11 @@ pub fn waiting_pulls(
         );
     }
 
-    // One more pull, which does not wait. A connection's requests are served in order, so its
-    // response shows that the others were accepted.
-    BenchRequestTemplate::pull(topic, 0, queues, 32, &PullOptions::default()).write(
+    // Add a pull that does not wait, in the slot after the last queue. The broker serves the
+    // requests of a connection in order, so the response to this pull shows that the long polls
+    // were accepted.
+    let probe_slot = queues;
+    BenchRequestTemplate::pull(topic, 0, probe_slot, 32, &PullOptions::default()).write(
         0,
         0,
         0,
@@ -178,17 +182,18 @@ pub fn waiting_pulls(
     );
     stream.write_all(&requests)?;
 
+    // Read the first response. If it belongs to a long poll, the broker did not hold that poll.
     let mut responses = Vec::new();
     loop {
         let mut buffer = [0; 4096];
         let byte_count = stream.read(&mut buffer)?;
         ensure!(byte_count > 0, "the broker closed the connection");
         responses.extend_from_slice(&buffer[..byte_count]);
-        if let Some((response, _)) = BenchResponseView::take(&responses)? {
+        if let Some((response, _)) = BenchResponseView::parse(&responses)? {
             ensure!(
-                response.request_slot_index == queues,
+                response.request_slot_index == probe_slot,
                 "a pull did not wait: {}",
-                response.remark()
+                response.header_text()
             );
             return Ok(stream);
         }
@@ -229,14 +234,14 @@ pub struct BenchLoadReport {
     pub client_cores: f64,
     /// How much later than due the requests of an open loop were sent.
     pub lateness_p99_ms: Option<f64>,
-    /// The result is invalid, because the generator was the bottleneck.
+    /// Whether the result is invalid, because the generator was the bottleneck.
     pub void: bool,
     pub first_failure: Option<String>,
 }
 
 /// The state of one request in flight.
 struct RequestSlot {
-    template: SlotRequests,
+    requests: SlotRequests,
     scheduled_send_at: Instant,
     /// The number of messages that the last pop returned.
     popped_count: u64,
@@ -263,10 +268,13 @@ impl RequestSlot {
             BenchWorkloadKind::Pop {
                 acknowledge: true, ..
             } => {
+                // While acknowledgements are pending, the response belongs to one of them.
                 if self.pending_ack_count > 0 {
                     self.pending_ack_count -= 1;
                     return self.pending_ack_count > 0;
                 }
+
+                // Otherwise it is the response to the pop. Acknowledge its messages.
                 self.popped_count = acknowledge(response, &load.topic, &load.consumer_group, out);
                 self.pending_ack_count = self.popped_count;
                 true
@@ -280,7 +288,7 @@ impl RequestSlot {
 /// The requests of a slot.
 enum SlotRequests {
     /// Each request is built from this template.
-    Made(BenchRequestTemplate),
+    Template(BenchRequestTemplate),
     /// Frames that were signed in advance, and are sent in turn.
     Signed(Vec<Vec<u8>>),
 }
@@ -288,7 +296,7 @@ enum SlotRequests {
 impl SlotRequests {
     fn write(&mut self, counter: u64, offset: u64, now_ms: u64, out: &mut Vec<u8>) {
         match self {
-            Self::Made(template) => template.write(counter, offset, now_ms, out),
+            Self::Template(template) => template.write(counter, offset, now_ms, out),
             Self::Signed(frames) => out.extend_from_slice(&frames[counter as usize % frames.len()]),
         }
     }
@@ -351,7 +359,7 @@ pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
     let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
     let connections = connect_all(load, &poll)?;
     let started_at = Instant::now();
-    let (schedule, timer) = pace(&poll, load)?.unzip();
+    let (schedule, timer) = start_open_loop(&poll, load)?.unzip();
     let mut generator = LoadGenerator {
         workload: load,
         epoll: poll,
@@ -372,7 +380,7 @@ fn connect_all(load: &BenchWorkload, poll: &OwnedFd) -> Result<Vec<LoadGenerator
         BenchWorkloadKind::Pull { .. } | BenchWorkloadKind::Pop { .. } => 0,
     };
     let body = vec![b'x'; body_size];
-    let tls = load.tls.then(socket::encrypted).transpose()?;
+    let tls = load.tls.then(socket::tls_client_config).transpose()?;
     let slot_count = load.in_flight_per_connection as u32;
 
     let mut connections = Vec::with_capacity(load.connections);
@@ -420,11 +428,13 @@ fn new_slot(load: &BenchWorkload, queue: u32, slot: u32, body: &[u8]) -> Result<
     }
 
     let requests = match &load.signed_by {
-        Some(user) => SlotRequests::Signed(template.signed(user, SIGNED, unix_ms())?),
-        None => SlotRequests::Made(template),
+        Some(user) => {
+            SlotRequests::Signed(template.signed(user, SIGNED_REQUESTS_PER_SLOT, unix_ms())?)
+        }
+        None => SlotRequests::Template(template),
     };
     Ok(RequestSlot {
-        template: requests,
+        requests,
         scheduled_send_at: Instant::now(),
         popped_count: 0,
         pending_ack_count: 0,
@@ -469,7 +479,8 @@ impl CpuSample {
     }
 }
 
-/// The results of a measurement.
+/// Builds the report of a measurement that took `elapsed`. `client_cpu` and `broker_cpu` are the
+/// CPU seconds that the generator and the brokers used in that time.
 pub(crate) fn report(
     load: &BenchWorkload,
     elapsed: Duration,
@@ -480,9 +491,16 @@ pub(crate) fn report(
     let seconds = elapsed.as_secs_f64();
     let latency_ms = |quantile: f64| stats.latency.value_at_quantile(quantile) as f64 / 1000.0;
     let client_cores = client_cpu / seconds;
-    let lateness = load
+
+    // The result is void if the generator was the bottleneck. An open loop, which has a rate, then
+    // sends its requests too late. A closed loop has no lateness, but uses up its core.
+    let lateness_p99_ms = load
         .requests_per_second
         .map(|_| stats.send_schedule_delay.value_at_quantile(0.99) as f64 / 1000.0);
+    let is_generator_bottleneck = match lateness_p99_ms {
+        Some(lateness_ms) => lateness_ms > latency_ms(0.99) * MAX_LATENESS,
+        None => client_cores > CLIENT_CORE_LIMIT,
+    };
 
     BenchLoadReport {
         connections: load.connections,
@@ -504,11 +522,8 @@ pub(crate) fn report(
             _ => None,
         },
         client_cores,
-        lateness_p99_ms: lateness,
-        void: match lateness {
-            Some(lateness) => lateness > latency_ms(0.99) * MAX_LATENESS,
-            None => client_cores > CLIENT_CORE_LIMIT,
-        },
+        lateness_p99_ms,
+        void: is_generator_bottleneck,
         first_failure: stats.first_failure.clone(),
     }
 }
@@ -531,7 +546,8 @@ impl SendSchedule {
         let gap = Duration::from_secs_f64(1.0 / rate);
         let schedule = Self {
             next_number: 0,
-            // The timer starts later, so at each tick a request is already due.
+            // The timer is armed after this instant is taken, so a request is already due at each
+            // tick.
             next_due: Instant::now() + gap,
             gap,
         };
@@ -557,13 +573,17 @@ impl SendSchedule {
     }
 }
 
-/// For an open loop: starts its schedule, and lets `poll` report the timer as [`TICK`].
-fn pace(poll: &OwnedFd, load: &BenchWorkload) -> Result<Option<(SendSchedule, OwnedFd)>> {
+/// Starts the schedule of an open loop, and registers its timer with `poll` as [`TIMER_EVENT`].
+/// Returns the schedule and the timer, or `None` for a closed loop.
+fn start_open_loop(
+    poll: &OwnedFd,
+    load: &BenchWorkload,
+) -> Result<Option<(SendSchedule, OwnedFd)>> {
     let Some(rate) = load.requests_per_second else {
         return Ok(None);
     };
     let (schedule, timer) = SendSchedule::start(rate)?;
-    let event = epoll::EventData::new_u64(TICK);
+    let event = epoll::EventData::new_u64(TIMER_EVENT);
     epoll::add(poll, &timer, event, epoll::EventFlags::IN)?;
     Ok(Some((schedule, timer)))
 }
@@ -587,8 +607,8 @@ struct LoadGenerator<'a> {
 }
 
 impl LoadGenerator<'_> {
-    /// Runs the warm-up and the measurement, and then waits for the outstanding responses. `timer`
-    /// is the timer of an open loop.
+    /// Runs the warm-up and the measurement, and then drains: it sends nothing more, and waits at
+    /// most [`DRAIN_TIMEOUT`] for the outstanding responses. `timer` is the timer of an open loop.
     fn measure(&mut self, started_at: Instant, timer: Option<&OwnedFd>) -> Result<BenchLoadReport> {
         let load = self.workload;
         let measure_from = started_at + load.warmup;
@@ -608,10 +628,14 @@ impl LoadGenerator<'_> {
         let mut final_report = None;
         loop {
             let now = Instant::now();
+
+            // At the end of the warm-up, discard its statistics.
             if baseline.is_none() && now >= measure_from {
                 baseline = Some(CpuSample::take(load, now)?);
                 stats = LoadGeneratorStats::new()?;
             }
+
+            // The measurement ends at `stop_at`, or earlier at the message limit.
             if let Some(sample) = baseline
                 && final_report.is_none()
             {
@@ -624,10 +648,12 @@ impl LoadGenerator<'_> {
             }
 
             let is_draining = final_report.is_some();
-            if is_draining && (self.in_flight() == 0 || now > stop_at + DRAIN) {
+            if is_draining && (self.in_flight() == 0 || now > stop_at + DRAIN_TIMEOUT) {
                 break;
             }
 
+            // Send the requests of an open loop that are due. Then wait for events, at most until
+            // the current phase ends.
             let timeout = if is_draining {
                 Duration::from_millis(50)
             } else {
@@ -649,10 +675,13 @@ impl LoadGenerator<'_> {
 
             for event in &events {
                 match (event.data.u64(), timer) {
-                    (TICK, Some(timer)) => {
+                    (TIMER_EVENT, Some(timer)) => {
+                        // Only clear the timer. The next iteration sends what is due.
                         rustix::io::read(timer, &mut [0u8; 8])?;
                     }
-                    (index, _) => self.serve(index as usize, &mut stats, !is_draining)?,
+                    (index, _) => {
+                        self.handle_responses(index as usize, &mut stats, !is_draining)?;
+                    }
                 }
             }
         }
@@ -675,7 +704,7 @@ impl LoadGenerator<'_> {
             let slot = &mut connection.slots[slot_index as usize];
             slot.scheduled_send_at = now;
             self.unique_key_counter += 1;
-            slot.template.write(
+            slot.requests.write(
                 self.unique_key_counter,
                 connection.pull_offset,
                 now_ms,
@@ -690,6 +719,8 @@ impl LoadGenerator<'_> {
     fn send_due(&mut self, now: Instant, stats: &mut LoadGeneratorStats) -> Result<()> {
         let now_ms = unix_ms();
         loop {
+            // Find a connection with an idle slot first, because `next_due` removes the request
+            // from the schedule.
             let free_slot = (0..self.connections.len())
                 .map(|i| (self.next_connection + i) % self.connections.len())
                 .find_map(|i| Some((i, *self.connections[i].idle_slots.last()?)));
@@ -705,6 +736,9 @@ impl LoadGenerator<'_> {
             };
 
             self.next_connection = index + 1;
+
+            // Latency counts from the time at which the request was due. Record how late it is
+            // really sent.
             let connection = &mut self.connections[index];
             connection.idle_slots.pop();
             let slot = &mut connection.slots[slot_index as usize];
@@ -715,7 +749,7 @@ impl LoadGenerator<'_> {
                 .saturating_record((delay.as_micros() as u64).max(1));
 
             self.unique_key_counter += 1;
-            slot.template.write(
+            slot.requests.write(
                 self.unique_key_counter,
                 connection.pull_offset,
                 now_ms,
@@ -728,7 +762,7 @@ impl LoadGenerator<'_> {
 
     /// Handles the responses that have arrived on a connection. In a closed loop, the freed slots
     /// are used again if `may_send` is set.
-    fn serve(
+    fn handle_responses(
         &mut self,
         index: usize,
         stats: &mut LoadGeneratorStats,
@@ -741,7 +775,7 @@ impl LoadGenerator<'_> {
 
         let mut consumed = 0;
         while let Some((response, length)) =
-            BenchResponseView::take(&connection.io.input[consumed..connection.io.input_len])?
+            BenchResponseView::parse(&connection.io.input[consumed..connection.io.input_len])?
         {
             consumed += length;
             let Some(slot) = connection
@@ -753,16 +787,19 @@ impl LoadGenerator<'_> {
                     response.request_slot_index
                 )
             };
+
+            // A pop with acknowledgements, or a transaction, keeps its slot for further requests.
             if slot.follow_up(load, &response, &mut connection.io.output) {
                 continue;
             }
 
-            // The slot's operation is complete.
+            // The slot's operation is complete. Free the slot, and count the messages of the
+            // operation.
             let latency_micros = now
                 .saturating_duration_since(slot.scheduled_send_at)
                 .as_micros() as u64;
             connection.idle_slots.push(response.request_slot_index);
-            let messages = match load.kind {
+            let message_count = match load.kind {
                 BenchWorkloadKind::Send { .. } | BenchWorkloadKind::Transactions { .. } => {
                     u64::from(response.code == 0)
                 }
@@ -771,18 +808,20 @@ impl LoadGenerator<'_> {
                 }
                 BenchWorkloadKind::Pop { acknowledge, .. } => match (response.code, acknowledge) {
                     (0, true) => slot.popped_count,
-                    (0, false) => response.records(),
+                    (0, false) => response.record_count(),
                     _ => 0,
                 },
             };
 
             // A response without messages is a failure, except at the end of a queue.
-            stats.messages += messages;
+            stats.messages += message_count;
             let is_queue_end =
                 response.code == QUEUE_END && matches!(load.kind, BenchWorkloadKind::Pull { .. });
-            if messages == 0 && !is_queue_end {
+            if message_count == 0 && !is_queue_end {
                 stats.failures += 1;
-                stats.first_failure.get_or_insert_with(|| response.remark());
+                stats
+                    .first_failure
+                    .get_or_insert_with(|| response.header_text());
             } else {
                 stats.latency.saturating_record(latency_micros.max(1));
             }
@@ -801,8 +840,8 @@ impl LoadGenerator<'_> {
     }
 }
 
-/// Moves `pull_offset` past the response to a pull. Returns the number of messages that the pull
-/// counts for.
+/// Moves `pull_offset` past the response to a pull. Returns the number of messages to count: all
+/// that the broker has scanned if there is a filter, and otherwise those in the response.
 #[inline]
 fn advance_pull_offset(
     load: &BenchWorkload,
@@ -812,7 +851,7 @@ fn advance_pull_offset(
     let start_offset = *pull_offset;
     let next_offset = response.field("nextBeginOffset");
 
-    // At the end of the queue, pulls start again at its beginning.
+    // At the end of the queue or after an error, pulls start again at the beginning of the queue.
     *pull_offset = match (response.code, next_offset, response.field("maxOffset")) {
         (0 | NO_MATCH, Some(next), Some(max)) if next < max => next as u64,
         (_, _, _) => response.field("minOffset").unwrap_or(0).max(0) as u64,
@@ -822,7 +861,7 @@ fn advance_pull_offset(
         0 | NO_MATCH if load.filter.is_some() => {
             next_offset.map_or(0, |next| (next as u64).saturating_sub(start_offset))
         }
-        0 => response.records(),
+        0 => response.record_count(),
         _ => 0,
     }
 }

@@ -40,8 +40,8 @@ pub fn memory(pid: u32) -> Result<(u64, u64)> {
     ))
 }
 
-/// The process that listens on this address, or on its port at every address, if this user may
-/// inspect it.
+/// Finds the process that listens on `address`, or on the same port of the wildcard address.
+/// Returns `None` if there is none that this user may inspect.
 pub fn listener_of(address: SocketAddr) -> Option<u32> {
     let mut inodes = Vec::new();
     for table in ["/proc/net/tcp", "/proc/net/tcp6"] {

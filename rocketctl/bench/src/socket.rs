@@ -17,7 +17,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const READ_BUFFER: usize = 256 * 1024;
 
 /// The settings of a client that accepts every certificate.
-pub(crate) fn encrypted() -> Result<Arc<ClientConfig>> {
+pub(crate) fn tls_client_config() -> Result<Arc<ClientConfig>> {
     let tls = TlsContext::for_client(TlsSettings {
         connects_with_tls: true,
         ..TlsSettings::default()
@@ -38,7 +38,8 @@ pub(crate) struct BufferedConnection {
 }
 
 impl BufferedConnection {
-    /// Connects, with TLS 1.3 if there are settings for it. `poll` reports input under `index`.
+    /// Connects, with TLS 1.3 if `tls` is given, and registers the socket with `poll`, whose events
+    /// for it carry `index`.
     pub(crate) fn connect(
         address: SocketAddr,
         tls: Option<&Arc<ClientConfig>>,
@@ -70,7 +71,8 @@ impl BufferedConnection {
         self.input_len -= count;
     }
 
-    /// Writes what the socket accepts. If something is left, `poll` reports when it accepts more.
+    /// Writes as much of the output as the socket accepts. If output is left, `poll` reports when
+    /// the socket is writable again.
     pub(crate) fn flush(&mut self, poll: &OwnedFd) -> Result<()> {
         let is_blocked = self
             .socket
@@ -144,8 +146,10 @@ impl NonBlockingSocket {
         }
     }
 
-    /// Writes as much of `output` as the connection accepts, starting at `written`. Returns whether
-    /// data remains to be written.
+    /// Writes as much of `output` as the connection accepts. `written` is the number of bytes at
+    /// its start that are already written; both are reset once all bytes are.
+    ///
+    /// Returns whether data remains to be written, in `output` or in the TLS buffer.
     fn write(&mut self, output: &mut Vec<u8>, written: &mut usize) -> Result<bool> {
         while *written < output.len() {
             let rest = &output[*written..];
@@ -154,7 +158,7 @@ impl NonBlockingSocket {
                 Some(tls) => tls.writer().write(rest),
             };
             match unless_blocked(result).context("sending requests")? {
-                // A TLS connection accepts nothing when its buffer is full.
+                // The socket would block (`None`), or the TLS buffer is full (`Some(0)`).
                 None | Some(0) => break,
                 Some(byte_count) => *written += byte_count,
             }
@@ -165,7 +169,8 @@ impl NonBlockingSocket {
             *written = 0;
         }
 
-        // With TLS, the bytes have only reached its buffer so far.
+        // With TLS, the bytes have only reached the TLS buffer so far. Write that buffer to the
+        // socket until the socket would block.
         let mut has_pending_output = !output.is_empty();
         if let Some(tls) = &mut self.tls {
             while tls.wants_write() {

@@ -2,8 +2,8 @@
 //!
 //! A request is sent only when a page needs its response, and is not repeated while that response
 //! is fresh. A page waits only until its own deadline; the request continues, and the next page
-//! gets the response. A server that did not respond is left alone for a while, so no page waits for
-//! it twice.
+//! gets the response. A server that did not respond is not asked again for a while, so that pages
+//! do not keep waiting for it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::future::Future;
@@ -57,15 +57,15 @@ const REQUEST_SPACING: Duration = Duration::from_millis(200);
 /// How old a response may be if its content seldom changes.
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(30);
 
-/// The overview page spends most of its requests on the brokers. Its requests about consumers are
-/// therefore spaced further apart, by this factor.
+/// The overview page spends most of its requests on the status of brokers. Its requests about
+/// consumers are therefore spaced further apart than [`REQUEST_SPACING`], by this factor.
 const OVERVIEW_REQUEST_WEIGHT: usize = 6;
 /// A response with this many queues or topics costs about as much as a further request.
 const ROWS_PER_REQUEST: usize = 200;
 /// The maximum age of the consumer figures on the overview page, however many groups there are.
 const MAX_OVERVIEW_TTL: Duration = Duration::from_secs(300);
 
-/// The TTL for a kind of response that costs the overview page this many requests.
+/// The TTL for a kind of response whose refresh costs the overview page `requests` requests.
 fn overview_ttl(requests: usize) -> Duration {
     cluster_wide_ttl(requests, OVERVIEW_REQUEST_WEIGHT).min(MAX_OVERVIEW_TTL)
 }
@@ -78,7 +78,8 @@ fn quotas_in(
     quotas.filter(|(_, quota)| !quota.is_empty()).collect()
 }
 
-/// How old the responses on a page about all brokers may be.
+/// The TTL for the responses on a page about all brokers. It is long enough for the page's requests
+/// to be [`REQUEST_SPACING`] apart on average.
 fn cluster_wide_ttl(brokers: usize, requests_per_broker: usize) -> Duration {
     let requests = u32::try_from(brokers * requests_per_broker).unwrap_or(u32::MAX);
     DETAIL_TTL.max(REQUEST_SPACING.saturating_mul(requests))
@@ -92,7 +93,8 @@ pub(crate) struct CachedAdminResponse<T> {
     pub(crate) fetched_at_ms: i64,
     /// The previous response and the time at which it was fetched, for computing rates.
     pub(crate) previous_sample: Option<(i64, Arc<T>)>,
-    /// Why there is no response, or `None` if the request is still in flight.
+    /// Why the last request failed. If both this and `value` are `None`, the request is still in
+    /// flight.
     pub(crate) failure: Option<Arc<AdminError>>,
 }
 
@@ -149,7 +151,8 @@ struct TtlCacheEntry<T> {
     in_flight: Option<watch::Receiver<()>>,
 }
 
-/// Server and subject of a request.
+/// The address of the server, and the subject of the request, such as the name of a topic. The
+/// subject is empty for a request about the whole server.
 type TtlCacheKey = (String, String);
 
 /// Responses to one kind of request.
@@ -171,8 +174,12 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
         self.0.lock().retain(|key, _| key.1 != subject);
     }
 
-    /// Returns the cached response of a server about a subject. If it is older than `ttl`, this
-    /// starts a refresh with `fetch`, and waits for it until the reader's deadline.
+    /// Returns the cached response of the server at `address` about `subject`.
+    ///
+    /// If the last request is older than `ttl`, this starts a refresh with `fetch`. It waits for a
+    /// refresh in flight until the reader's deadline, unless the last request failed. If the
+    /// refresh has not finished by then, the old value is returned, or no value if the old one has
+    /// exceeded `ttl` by more than [`STALE_AFTER`].
     async fn get<F>(
         &self,
         reader: &CacheReader,
@@ -185,11 +192,11 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
         F: Future<Output = Result<T, AdminError>> + Send + 'static,
     {
         let key = (address.to_owned(), subject.to_owned());
-        let refresh = {
+        let refresh_to_await = {
             let mut entries = self.0.lock();
             let now = Instant::now();
 
-            // Evict only when the cache is about to grow.
+            // Evict unused entries, but only when a new one is about to be added.
             if !entries.contains_key(&key) {
                 entries.retain(|_, entry| now - entry.last_used_at < EVICT_AFTER);
             }
@@ -201,6 +208,7 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
             });
             entry.last_used_at = now;
 
+            // Start a refresh if the entry has expired. Concurrent pages share one request.
             let has_expired = entry
                 .requested_at
                 .is_none_or(|requested_at| now - requested_at >= ttl);
@@ -211,17 +219,21 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
                     Some(self.spawn_refresh(reader.client.clone(), key.clone(), request));
             }
 
-            // A page does not wait for a server whose last request failed.
+            // Wait for the refresh, unless the last request failed: this one would probably fail,
+            // too, and delay every page.
             if entry.response.failure.is_some() {
                 None
             } else {
                 entry.in_flight.clone()
             }
         };
-        if let Some(mut completion) = refresh {
+
+        // The lock is released while waiting.
+        if let Some(mut completion) = refresh_to_await {
             let _ = tokio::time::timeout_at(reader.deadline, completion.changed()).await;
         }
 
+        // Read the entry again. It is gone if it was invalidated in the meantime.
         let entries = self.0.lock();
         let Some(entry) = entries.get(&key) else {
             return CachedAdminResponse::default();
@@ -229,7 +241,7 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
         let age_ms = now_ms().saturating_sub(entry.response.fetched_at_ms);
         let is_stale = u128::try_from(age_ms).unwrap_or(0) > (ttl + STALE_AFTER).as_millis();
         if entry.in_flight.is_some() && is_stale {
-            // Hide the old value, because the server may have gone down since.
+            // The refresh is overdue, so the server may have gone down. Hide the stale value.
             return CachedAdminResponse {
                 failure: entry.response.failure.clone(),
                 ..CachedAdminResponse::default()
@@ -309,6 +321,10 @@ struct ThrottledAdminClient {
 }
 
 impl ThrottledAdminClient {
+    /// Runs `request` to the server at `address` within the concurrency limits.
+    ///
+    /// If that server failed to respond less than [`RETRY_BACKOFF`] ago, the request is not sent,
+    /// and the error of that failure is returned.
     async fn request<T>(
         &self,
         address: &str,
@@ -321,9 +337,12 @@ impl ThrottledAdminClient {
             .or_insert_with(|| Arc::new(Semaphore::new(MAX_REQUESTS_PER_SERVER)))
             .clone();
 
-        // Take the server's permit first, so that requests that wait for a slow server do not hold
-        // global permits. The semaphores are never closed, so each result has a permit.
+        // Take the server's permit before the global one, so that requests that wait for a slow
+        // server do not hold global permits. `acquire` cannot fail, because the semaphores are
+        // never closed.
         let _server_permit = server_permits.acquire().await;
+
+        // Check the backoff only now, because an earlier request may have failed during the wait.
         if let Some((failed_at, error)) = self.unresponsive_servers.lock().get(address)
             && failed_at.elapsed() < RETRY_BACKOFF
         {
@@ -339,8 +358,9 @@ impl ThrottledAdminClient {
             Err(error) => {
                 let error = Arc::new(error);
 
-                // An error without a response code means that the server did not respond.
-                if error.code().is_none() && !address.is_empty() {
+                // An error without a response code means that the server did not respond, so start
+                // its backoff. `NAME_SERVERS` stands for no particular server, and has none.
+                if error.code().is_none() && address != NAME_SERVERS {
                     let entry = (Instant::now(), error.clone());
                     self.unresponsive_servers
                         .lock()
@@ -406,7 +426,7 @@ struct LastSeenBrokerGroupCache(BTreeMap<String, (Instant, BrokerData)>);
 impl LastSeenBrokerGroupCache {
     /// Remembers the broker groups in `info`, and adds to `info` those that have disappeared
     /// recently.
-    fn complete(&mut self, info: &mut ClusterInfo, now: Instant) {
+    fn merge_recent_groups(&mut self, info: &mut ClusterInfo, now: Instant) {
         for (name, data) in &info.broker_addr_table {
             self.0.insert(name.clone(), (now, data.clone()));
         }
@@ -544,7 +564,7 @@ const TRANSACTION_CHECKS: &str = "CID_RMQ_SYS_TRANS";
 /// The topic of half messages.
 pub(crate) const HALF_TOPIC: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
 /// Name servers keep the searches of all users in this namespace.
-pub(crate) const SEARCHES: &str = "CONSOLE_SEARCHES";
+pub(crate) const SEARCHES_NAMESPACE: &str = "CONSOLE_SEARCHES";
 
 /// The address under which responses of any name server are cached. [`AdminClient`] chooses a name
 /// server that responds.
@@ -558,7 +578,7 @@ impl CacheReader {
             cluster
                 .last_seen_broker_groups
                 .lock()
-                .complete(&mut info, Instant::now());
+                .merge_recent_groups(&mut info, Instant::now());
             Ok(info)
         };
         self.cluster
@@ -576,32 +596,38 @@ impl CacheReader {
         Ok(masters(&table.broker_addr_table).into_iter().collect())
     }
 
-    /// The status of a broker. The TTL grows with `broker_count`, the number of brokers on the
-    /// page.
-    pub(crate) async fn report(
+    /// The status of a broker: its runtime info and, if it has them, its replication, dledger and
+    /// failover state. The TTL grows with `broker_count`, the number of brokers on the page.
+    pub(crate) async fn broker_status(
         &self,
         address: &str,
         broker_count: usize,
     ) -> CachedAdminResponse<BrokerStatusReport> {
         let broker = address.to_owned();
-        let last = self.cluster.broker_status_reports.last(address, "");
+        let last_report = self.cluster.broker_status_reports.last(address, "");
         let fetch = |admin: AdminClient| async move {
             let (runtime, replication) =
                 futures::join!(admin.broker_runtime_info(&broker), admin.ha_status(&broker));
             let runtime = runtime?;
 
-            // What the broker does not support is remembered until it restarts.
-            let since_boot =
-                last.filter(|last| last.runtime.boot_timestamp == runtime.boot_timestamp);
-            let skips_dledger = since_boot.as_ref().is_some_and(|last| last.lacks_dledger);
-            let skips_failover = since_boot.as_ref().is_some_and(|last| last.lacks_failover);
+            // Skip the requests that the broker has rejected as unsupported. After a restart it may
+            // run in another mode, so only a report with the same boot timestamp is trusted.
+            let report_of_same_boot = last_report
+                .filter(|last_report| last_report.runtime.boot_timestamp == runtime.boot_timestamp);
+            let skips_dledger = report_of_same_boot
+                .as_ref()
+                .is_some_and(|last_report| last_report.lacks_dledger);
+            let skips_failover = report_of_same_boot
+                .as_ref()
+                .is_some_and(|last_report| last_report.lacks_failover);
             let ((dledger, lacks_dledger), (failover, lacks_failover)) = futures::join!(
                 unless_unsupported(skips_dledger, admin.dledger_status(&broker)),
                 unless_unsupported(skips_failover, admin.failover_status(&broker)),
             );
 
-            // Only the runtime info is required. Apache's brokers may not support the other three
-            // requests, and not every broker takes part in elections.
+            // Only the runtime info is required. The replication, dledger and failover requests may
+            // fail, because Apache's brokers may not support them, and not every broker takes part
+            // in elections.
             Ok(BrokerStatusReport {
                 runtime,
                 replication: replication.ok(),
@@ -612,14 +638,16 @@ impl CacheReader {
             })
         };
 
+        // Each refresh costs up to four requests.
         self.cluster
             .broker_status_reports
             .get(self, address, "", cluster_wide_ttl(broker_count, 4), fetch)
             .await
     }
 
-    /// Why the backup sidecar at this address is failing, if it is. The sidecar cannot be reached
-    /// from outside Kubernetes, so a missing response is not an error.
+    /// Why the backup sidecar at this address is failing, or `None` if it reports no failure. A
+    /// missing response is no failure, because the sidecar cannot be reached from outside
+    /// Kubernetes.
     pub(crate) async fn backup_error(&self, sidecar: &str) -> Option<String> {
         let url = format!("http://{sidecar}/health");
         let fetch = |_| async move {
@@ -705,8 +733,8 @@ impl CacheReader {
         let fetch = |admin: AdminClient| async move {
             let (users, acls) =
                 futures::join!(admin.users(&broker, ""), admin.acls(&broker, "", ""));
-            let users = unless_forbidden(users)?;
-            let acls = unless_forbidden(acls)?;
+            let users = refusal_as_none(users)?;
+            let acls = refusal_as_none(acls)?;
             Ok(user_settings(
                 users.unwrap_or_default(),
                 acls.unwrap_or_default(),
@@ -730,6 +758,7 @@ impl CacheReader {
         let fetch = |admin: AdminClient| async move {
             let version = last.as_ref().map(|last| last.0);
             let Some(table) = admin.changed_topic_configs(&broker, version).await? else {
+                // The table has not changed, so keep the cached quotas.
                 return Ok(last.as_deref().cloned().unwrap_or_default());
             };
             let topics = table.topic_config_table.into_iter();
@@ -756,6 +785,7 @@ impl CacheReader {
         let fetch = |admin: AdminClient| async move {
             let version = last.as_ref().map(|last| last.0);
             let Some(table) = admin.changed_subscription_groups(&broker, version).await? else {
+                // The table has not changed, so keep the cached quotas.
                 return Ok(last.as_deref().cloned().unwrap_or_default());
             };
             let groups = table.subscription_group_table.into_iter();
@@ -779,7 +809,8 @@ impl CacheReader {
         let broker = address.to_owned();
         let fetch = |admin: AdminClient| async move {
             // A broker with very many groups may be too slow for this request, but still respond to
-            // others.
+            // other requests. Report the failure as a refusal, so that the broker does not count as
+            // unresponsive.
             let result = admin.broker_consume_stats(&broker, false).await;
             result.map_err(|error| as_refusal(&broker, error))
         };
@@ -796,15 +827,16 @@ impl CacheReader {
     }
 
     /// Records `reports` in the offset history of a group, and passes that history to `read`.
-    /// `reports` are the statistics of all masters, with the times of their responses.
+    /// `reports` has the group's statistics from each master, with the time of that master's
+    /// response.
     pub(crate) fn with_history<T>(
         &self,
         group: &str,
         reports: &[(i64, &ConsumeStats)],
         read: impl FnOnce(&ConsumerGroupHistory) -> T,
     ) -> T {
-        // Keep no history for a group without offsets: anybody can request a group that does not
-        // exist.
+        // Keep no history for a group without offsets. Otherwise anybody could fill the memory by
+        // requesting pages of groups that do not exist.
         if reports
             .iter()
             .all(|(_, stats)| stats.offset_table.is_empty())
@@ -814,6 +846,8 @@ impl CacheReader {
 
         let mut histories = self.cluster.offset_histories.lock();
         let now = Instant::now();
+
+        // Evict the histories that are no longer used, at most once per `LONG_TTL`.
         if histories
             .swept_at
             .is_none_or(|swept_at| now - swept_at >= LONG_TTL)
@@ -839,12 +873,14 @@ impl CacheReader {
             .await
     }
 
-    /// The dead letters of every group that has a dead-letter topic. Returns `None` if the list of
-    /// topics is not available.
+    /// The dead letters of every group that has a dead-letter topic, by group. A group's summary is
+    /// `None` if a server has not answered for it. Returns `None` if the list of topics is not
+    /// available.
     pub(crate) async fn all_dead_letters(
         &self,
     ) -> Option<BTreeMap<String, Option<DeadLetterSummary>>> {
-        // The TTL of each step grows with the number of requests that it costs.
+        // List the dead-letter topics. Here and in the next two steps, the TTL grows with the
+        // number of requests that the step costs.
         let last = self.cluster.topics.last(NAME_SERVERS, "");
         let list_ttl = overview_ttl(last.map_or(0, |names| names.len()) / ROWS_PER_REQUEST);
         let names = self.topics_within(list_ttl).await.value?;
@@ -853,6 +889,7 @@ impl CacheReader {
             .filter_map(|name| Some((name, name.strip_prefix(DLQ_GROUP_TOPIC_PREFIX)?)))
             .unzip();
 
+        // Get the route of each topic.
         let route_ttl = overview_ttl(topics.len());
         let routes = join_all(
             topics
@@ -861,6 +898,7 @@ impl CacheReader {
         )
         .await;
 
+        // Sum the messages of each topic, which takes one request for each broker in its route.
         let existing_routes = routes
             .iter()
             .filter_map(|route| route.value.as_deref())
@@ -884,6 +922,8 @@ impl CacheReader {
         )
     }
 
+    /// Sums the messages of a dead-letter topic over the brokers in its route. A topic without a
+    /// route has none. Returns `None` if a broker has not answered.
     async fn sum_dead_letters(
         &self,
         topic: &str,
@@ -923,12 +963,17 @@ impl CacheReader {
             .flat_map(|route| &route.broker_datas)
             .flat_map(|data| data.broker_addrs.values());
 
-        // If a broker of the route is unresponsive, another one may have become master.
-        let is_doubtful = {
+        // If a broker of the cached route is unresponsive, another one may have become master, so
+        // refresh the route sooner.
+        let has_unresponsive_broker = {
             let unresponsive = self.client.unresponsive_servers.lock();
             addresses.any(|address| unresponsive.contains_key(address))
         };
-        let ttl = if is_doubtful { DETAIL_TTL } else { LONG_TTL };
+        let ttl = if has_unresponsive_broker {
+            DETAIL_TTL
+        } else {
+            LONG_TTL
+        };
         self.route_within(topic, ttl).await
     }
 
@@ -1037,6 +1082,7 @@ impl CacheReader {
             let fetch = |admin: AdminClient| async move {
                 let version = last.as_ref().map(|last| last.0);
                 let Some(table) = admin.changed_subscription_groups(&broker, version).await? else {
+                    // The table has not changed, so keep the cached names.
                     return Ok(last.as_deref().cloned().unwrap_or_default());
                 };
                 let names: BTreeSet<String> = table.subscription_group_table.into_keys().collect();
@@ -1149,13 +1195,17 @@ impl CacheReader {
     ) -> CachedAdminResponse<PendingMessageStats> {
         let broker = address.to_owned();
         let fetch = |admin: AdminClient| async move {
-            let (timers, levels, config, transactions) = futures::join!(
+            let (timers, delay_queues, config, transactions) = futures::join!(
                 admin.timer_metrics(&broker),
                 admin.topic_stats(&broker, SCHEDULE_TOPIC),
                 admin.broker_config(&broker),
                 admin.consume_stats(&broker, TRANSACTION_CHECKS, Some(HALF_TOPIC)),
             );
-            let timers = unless_forbidden(timers)?;
+
+            // A broker refuses a request if it has no such messages or lacks the feature. The
+            // configuration only provides the delays of the levels, so any failure to read it is
+            // ignored.
+            let timers = refusal_as_none(timers)?;
             Ok(PendingMessageStats {
                 timer_message_count_by_topic: timers.map(|topics| {
                     topics
@@ -1163,11 +1213,11 @@ impl CacheReader {
                         .map(|(topic, metric)| (topic, metric.count))
                         .collect()
                 }),
-                delay_queues: unless_forbidden(levels)?,
+                delay_queues: refusal_as_none(delay_queues)?,
                 delay_levels: config
                     .ok()
                     .and_then(|config| config.values.get("messageDelayLevel").cloned()),
-                half_queue_progress: unless_forbidden(transactions)?,
+                half_queue_progress: refusal_as_none(transactions)?,
             })
         };
 
@@ -1179,7 +1229,7 @@ impl CacheReader {
 
     /// The searches that users have saved, by name.
     pub(crate) async fn saved_searches(&self) -> CachedAdminResponse<BTreeMap<String, String>> {
-        let fetch = |admin: AdminClient| async move { admin.kv_list(SEARCHES).await };
+        let fetch = |admin: AdminClient| async move { admin.kv_list(SEARCHES_NAMESPACE).await };
         self.cluster
             .saved_searches
             .get(self, NAME_SERVERS, "", DETAIL_TTL, fetch)
@@ -1202,13 +1252,14 @@ impl CacheReader {
             .await
     }
 
-    /// Adds `value` to the trend `name`, unless the previous point is too recent. Returns all
-    /// points of the trend, as pairs of a time in milliseconds and a value.
+    /// Adds `value` to the trend `name`, unless it is `None` or the previous point is too recent.
+    /// Returns all points of the trend, as pairs of a time in milliseconds and a value.
     pub(crate) fn record_trend_sample(&self, name: String, value: Option<i64>) -> Vec<(i64, i64)> {
         let mut trends = self.cluster.lag_history_by_consumer_group.lock();
         let now = now_ms();
 
-        // Make room for a new trend by evicting unused ones. If there are none, it is not recorded.
+        // If the table is full, make room for a new trend by evicting those without a recent point.
+        // If it is still full, do not record the new trend.
         if !trends.contains_key(&name) && trends.len() >= MAX_TRENDS {
             let evict_after_ms = i64::try_from(EVICT_AFTER.as_millis()).unwrap_or(i64::MAX);
             trends.retain(|_, points| {
@@ -1223,10 +1274,11 @@ impl CacheReader {
 
         let points = trends.entry(name).or_default();
         let min_interval_ms = i64::try_from(DETAIL_TTL.as_millis()).unwrap_or(0);
+        let is_point_due = points
+            .back()
+            .is_none_or(|(time_ms, _)| now - time_ms >= min_interval_ms);
         if let Some(value) = value
-            && points
-                .back()
-                .is_none_or(|last| now - last.0 >= min_interval_ms)
+            && is_point_due
         {
             points.push_back((now, value));
             if points.len() > MAX_POINTS {
@@ -1269,7 +1321,7 @@ async fn unless_unsupported<T>(
 
 /// Treats a refusal as "the broker has nothing of this kind", and returns `None` for it. A refusal
 /// for lack of permission remains an error.
-fn unless_forbidden<T>(response: Result<T, AdminError>) -> Result<Option<T>, AdminError> {
+fn refusal_as_none<T>(response: Result<T, AdminError>) -> Result<Option<T>, AdminError> {
     match response {
         Ok(value) => Ok(Some(value)),
         Err(AdminError::Refused { code, .. }) if code != response_code::NO_PERMISSION => Ok(None),

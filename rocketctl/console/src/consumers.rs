@@ -44,8 +44,8 @@ pub(crate) struct ConsumerGroupStatus {
 }
 
 impl ConsumerGroupStatus {
-    /// `stats` are the group's statistics on all brokers, with their times, or `None` if a broker
-    /// has not responded.
+    /// Builds the status of the group `name`. `stats` are the group's statistics on all brokers,
+    /// with their times, or `None` if a broker has not responded. The lags are then `None`, too.
     fn new(
         name: &str,
         stats: Option<&[(i64, &ConsumeStats)]>,
@@ -58,6 +58,8 @@ impl ConsumerGroupStatus {
             .flat_map(|stats| stats.offset_table.iter())
             .partition(|(queue, _)| queue.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX));
 
+        // A large lag or a recent retry may indicate a problem. Only the group's pace can tell, so
+        // more samples are needed as long as the pace is unknown.
         let regular_lag: i64 = regular_queues
             .iter()
             .map(|(_, offsets)| offsets.lag())
@@ -65,7 +67,7 @@ impl ConsumerGroupStatus {
         let has_recent_retry = retry_queues
             .iter()
             .any(|(_, offsets)| now_ms - offsets.last_timestamp < RECENT_RETRY_MS);
-        let is_suspect = regular_lag >= MIN_LAG || has_recent_retry;
+        let may_have_problem = regular_lag >= MIN_LAG || has_recent_retry;
 
         Self {
             name: name.to_owned(),
@@ -74,10 +76,12 @@ impl ConsumerGroupStatus {
             dead_letters,
             trend,
             is_failing: trend.is_failing(dead_letters, now_ms),
-            needs_more_samples: is_suspect && trend.pace == ConsumerPace::Unknown,
+            needs_more_samples: may_have_problem && trend.pace == ConsumerPace::Unknown,
         }
     }
 
+    /// A sort key that is larger for more urgent groups: first those that are behind or failing,
+    /// then by lag, and then by the number of dead letters.
     fn urgency(&self) -> (bool, Option<i64>, Option<i64>) {
         let is_behind = matches!(self.trend.pace, ConsumerPace::Slow | ConsumerPace::Stalled);
         let dead_letters = self.dead_letters.map(|dead| dead.count);
@@ -97,6 +101,7 @@ pub(crate) async fn overview(cache: &CacheReader) -> ConsumerOverview {
     let (responses, dead_letters) = join(join_all(requests), cache.all_dead_letters()).await;
     let is_complete = responses.iter().all(|response| response.value.is_some());
 
+    // Collect each group's statistics from all masters, each with the time of its response.
     let mut stats_by_group: BTreeMap<&str, Vec<(i64, &ConsumeStats)>> = BTreeMap::new();
     for response in &responses {
         let lists = response.value.iter().map(Arc::as_ref);
@@ -106,18 +111,20 @@ pub(crate) async fn overview(cache: &CacheReader) -> ConsumerOverview {
         }
     }
 
-    // A group may have dead letters, but no offsets.
+    // Also list the groups that have dead letters but no offsets.
     for group in dead_letters.iter().flat_map(BTreeMap::keys) {
         stats_by_group.entry(group).or_default();
     }
     stats_by_group.retain(|group, _| !is_system_group(group));
 
     let now_ms = now_ms();
-    let status = |(name, stats): (&&str, &Vec<(i64, &ConsumeStats)>)| {
+    let status_of_group = |(name, stats): (&&str, &Vec<(i64, &ConsumeStats)>)| {
+        // If a master has not responded, the statistics are partial, and lag and trend are unknown.
         let stats = is_complete.then_some(stats.as_slice());
         let trend = stats.map(|stats| cache.with_history(name, stats, |history| history.trend()));
 
-        // A group without a dead-letter topic has no dead letters.
+        // A group that is not in the map has no dead-letter topic, and so no dead letters. `None`
+        // means that the number is unknown.
         let no_dead_letters = Some(DeadLetterSummary::default());
         let group_dead_letters = dead_letters
             .as_ref()
@@ -130,9 +137,11 @@ pub(crate) async fn overview(cache: &CacheReader) -> ConsumerOverview {
             now_ms,
         )
     };
-    let mut groups: Vec<_> = stats_by_group.iter().map(status).collect();
+    let mut groups: Vec<_> = stats_by_group.iter().map(status_of_group).collect();
     groups.sort_by_key(|group| std::cmp::Reverse(group.urgency()));
 
+    // The total of dead letters is known only if the topics were listed, and the count of every
+    // group is known.
     let dead_letter_count = |group: &ConsumerGroupStatus| Some(group.dead_letters?.count);
     ConsumerOverview {
         lag: is_complete.then(|| groups.iter().filter_map(|group| group.lag).sum()),

@@ -94,6 +94,8 @@ fn observe_consumer_group(group: &ConsumerGroupStatus) -> ConsumerGroupObservati
     }
 }
 
+/// Observes all name servers, and all brokers that any of them knows. The consumer groups of the
+/// result are left empty.
 pub(crate) async fn observe_servers(cache: &CacheReader) -> ClusterObservation {
     let name_servers = cache.name_servers().await;
 
@@ -110,6 +112,7 @@ pub(crate) async fn observe_servers(cache: &CacheReader) -> ClusterObservation {
         }
     }
 
+    // Query the brokers of all groups concurrently.
     let broker_count = groups.values().map(|group| group.broker_addrs.len()).sum();
     let mut observations = Vec::new();
     for (name, group) in groups {
@@ -138,14 +141,18 @@ pub(crate) async fn observe_servers(cache: &CacheReader) -> ClusterObservation {
     }
 }
 
+/// Observes the broker with this broker id and address, and its backup sidecar if it has one.
+/// `broker_count` is the number of all brokers, which determines how long responses are cached.
 async fn observe_broker(
     cache: &CacheReader,
     id: i64,
     address: &str,
     broker_count: usize,
 ) -> BrokerObservation {
-    let response = cache.report(address, broker_count).await;
-    let sidecar = response.value.as_ref().and_then(|report| {
+    let response = cache.broker_status(address, broker_count).await;
+
+    // The sidecar runs on the broker's host, at the port that the broker reports.
+    let sidecar_address = response.value.as_ref().and_then(|report| {
         let port = report.runtime.health.as_ref()?.backup_sidecar_port?;
         Some(format!("{}:{port}", address.rsplit_once(':')?.0))
     });
@@ -162,8 +169,8 @@ async fn observe_broker(
             is_raft_member: report.dledger.is_some(),
             disk_ratio: report.runtime.commit_log_disk_ratio,
         }),
-        backup_error: match sidecar {
-            Some(sidecar) => cache.backup_error(&sidecar).await,
+        backup_error: match sidecar_address {
+            Some(sidecar_address) => cache.backup_error(&sidecar_address).await,
             None => None,
         },
     }

@@ -23,9 +23,10 @@ pub struct ClusterHealth {
     pub severity: Option<Severity>,
     /// Whether every request to a server has finished. If not, findings may be missing.
     pub is_complete: bool,
-    /// The counts of the name servers in the client's address list.
+    /// How many of the name servers in the client's address list respond.
     pub name_servers: ServerCounts,
-    /// The counts of the brokers. A missing broker group counts as one expected broker.
+    /// How many of the expected brokers respond. A missing broker group counts as one expected
+    /// broker.
     pub brokers: ServerCounts,
     /// The findings, with the most severe first.
     pub findings: Vec<Finding>,
@@ -42,6 +43,8 @@ pub struct ServerCounts {
 
 /// Assesses the health of a cluster. A server whose response is still pending causes no finding.
 pub fn assess(cluster: &ClusterObservation) -> ClusterHealth {
+    // Each name server was probed by asking it for its missing broker groups, so that result also
+    // shows whether the server is up.
     let name_server_probes = || {
         cluster
             .name_servers
@@ -68,6 +71,8 @@ pub fn assess(cluster: &ClusterObservation) -> ClusterHealth {
     let is_complete = name_server_probes().all(|probe| *probe != ProbeResult::Pending)
         && brokers().all(|broker| broker.state != ProbeResult::Pending);
 
+    // Report the name servers first. If all are down, or none is known, one finding covers them
+    // all.
     let mut findings = Vec::new();
     if down_name_servers.len() == cluster.name_servers.len() {
         findings.push(Finding::new(Reason::NoNameServer, &[]));
@@ -75,7 +80,10 @@ pub fn assess(cluster: &ClusterObservation) -> ClusterHealth {
         for server in &down_name_servers {
             findings.push(Finding::new(Reason::NameServerDown, &[&server.name]));
         }
-        if is_complete && cluster.broker_groups.is_empty() && missing_groups.is_empty() {
+
+        // An empty cluster is certain only once all name servers have been heard.
+        let has_no_brokers = cluster.broker_groups.is_empty() && missing_groups.is_empty();
+        if is_complete && has_no_brokers {
             findings.push(Finding::new(Reason::NoBroker, &[]));
         }
     }
@@ -83,8 +91,9 @@ pub fn assess(cluster: &ClusterObservation) -> ClusterHealth {
     for name in &missing_groups {
         findings.push(Finding::new(Reason::BrokerGroupMissing, &[name]));
     }
+    let all_name_servers_respond = down_name_servers.is_empty();
     for group in &cluster.broker_groups {
-        findings.extend(assess_group(group, down_name_servers.is_empty()));
+        findings.extend(assess_group(group, all_name_servers_respond));
     }
     findings.extend(
         cluster
@@ -125,6 +134,7 @@ fn assess_consumer_group(group: &ConsumerGroupObservation) -> Vec<Finding> {
     findings
 }
 
+/// Returns the broker's health report, if it has responded with one.
 fn report(broker: &BrokerObservation) -> Option<&BrokerHealthReport> {
     broker.state.ok()?.report.as_ref()
 }
@@ -147,8 +157,8 @@ fn expected_size(group: &BrokerGroupObservation) -> usize {
         None => reports().map(|report| report.replicas.expected).max(),
     };
 
-    // With fixed roles, a master that is not registered is one more broker than the registered
-    // ones. With elections, any registered broker may become the master.
+    // With fixed roles, the master is a particular broker, so if it is not registered, the group
+    // lacks one broker. With elections, any registered broker may become the master.
     let has_registered_master = group.brokers.iter().any(|b| b.is_registered_as_master);
     let elects_master = reports().any(|report| report.elects_master);
     let lacks_fixed_master = !has_registered_master && !elects_master;
@@ -157,10 +167,14 @@ fn expected_size(group: &BrokerGroupObservation) -> usize {
     min_size.max(reported_size.unwrap_or(0))
 }
 
+/// Returns the findings about a broker group: its replication, its controller, each of its brokers,
+/// its quotas, and failed sends.
 fn assess_group(group: &BrokerGroupObservation, all_name_servers_respond: bool) -> Vec<Finding> {
     let name = &group.name;
     let reports = || group.brokers.iter().filter_map(report);
 
+    // Only a master knows which replicas are in sync, so a master without a health report causes no
+    // finding.
     let replication_finding = match master(group) {
         Some(master) => report(master).and_then(|report| {
             assess_replicas(name, report.replicas.with_registered(group.brokers.len()))
@@ -204,6 +218,8 @@ fn assess_group(group: &BrokerGroupObservation, all_name_servers_respond: bool) 
     findings
 }
 
+/// Returns a finding if a group with a master has fewer replicas in sync than it needs or should
+/// have.
 fn assess_replicas(group: &str, counts: ReplicaCounts) -> Option<Finding> {
     let ReplicaCounts {
         expected,
@@ -211,6 +227,7 @@ fn assess_replicas(group: &str, counts: ReplicaCounts) -> Option<Finding> {
         in_sync,
     } = &counts;
 
+    // `in_sync` includes the master, so 1 means that no slave is in sync.
     match (counts.is_under_min_in_sync(), in_sync) {
         (true, 1) => Some(Finding::new(Reason::NoSlaveInSync, &[&group])),
         (true, _) => Some(Finding::new(
@@ -234,9 +251,10 @@ fn explain_no_master(group: &BrokerGroupObservation) -> Finding {
         .iter()
         .filter(|broker| broker.state != ProbeResult::Unresponsive)
         .count();
-    let problem = states().find_map(|state| state.report.as_ref()?.election_problem.as_ref());
+    let election_problem =
+        states().find_map(|state| state.report.as_ref()?.election_problem.as_ref());
 
-    match (raft_counts, problem) {
+    match (raft_counts, election_problem) {
         (Some(counts), _) if running_count < counts.required => Finding::new(
             Reason::NoMajority,
             &[
@@ -246,40 +264,49 @@ fn explain_no_master(group: &BrokerGroupObservation) -> Finding {
                 &running_count,
             ],
         ),
-        (_, Some(problem)) => Finding::new(Reason::CannotElectMaster, &[&group.name, problem]),
+        (_, Some(election_problem)) => {
+            Finding::new(Reason::CannotElectMaster, &[&group.name, election_problem])
+        }
         _ => Finding::new(Reason::NoMaster, &[&group.name]),
     }
 }
 
+/// Returns the findings about one broker of the broker group `group`.
 fn assess_broker(
     group: &str,
     broker: &BrokerObservation,
     all_name_servers_respond: bool,
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let mut add = |reason, details: &[&dyn ToString]| {
+
+    // The message of every such finding starts with the names of the broker and its group.
+    let mut add_finding = |reason, details: &[&dyn ToString]| {
         let subject: [&dyn ToString; 2] = [&broker.name, &group];
         findings.push(Finding::new(reason, &[&subject[..], details].concat()));
     };
 
     match &broker.state {
         ProbeResult::Pending => {}
-        ProbeResult::Unresponsive => add(Reason::BrokerDown, &[]),
-        ProbeResult::Refused(why) => add(Reason::BrokerStateUnknown, &[why]),
+        ProbeResult::Unresponsive => add_finding(Reason::BrokerDown, &[]),
+        ProbeResult::Refused(why) => add_finding(Reason::BrokerStateUnknown, &[why]),
         ProbeResult::Ok(state) => {
             let report = state.report.as_ref();
+
+            // A store that accepts no messages is worse than a nearly full disk, so report only one
+            // of the two.
             if let Some(why) = report.and_then(|report| report.not_writable_reason.as_ref()) {
-                add(Reason::StoreNotWritable, &[why]);
+                add_finding(Reason::StoreNotWritable, &[why]);
             } else if let Some(ratio) = state.disk_ratio.filter(|r| *r > NEARLY_FULL_DISK_RATIO) {
-                add(Reason::DiskNearlyFull, &[&(ratio * 100.0).round()]);
+                add_finding(Reason::DiskNearlyFull, &[&(ratio * 100.0).round()]);
             }
 
-            // If a name server is down, its own finding explains the missing registration.
+            // Report a broker that is not registered with all its name servers, unless a name
+            // server is down: the finding about that name server then explains it.
             if all_name_servers_respond
                 && let Some(report) = report
                 && report.registered_name_servers < report.known_name_servers
             {
-                add(
+                add_finding(
                     Reason::NotRegistered,
                     &[&report.registered_name_servers, &report.known_name_servers],
                 );
@@ -288,7 +315,7 @@ fn assess_broker(
     }
 
     if let Some(error) = &broker.backup_error {
-        add(Reason::BackupFailing, &[error]);
+        add_finding(Reason::BackupFailing, &[error]);
     }
     findings
 }

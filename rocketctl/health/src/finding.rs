@@ -12,8 +12,8 @@ pub enum Severity {
     Critical,
 }
 
-/// What all findings with one [`Reason`] have in common. The texts are also the keys of their
-/// translations.
+/// The severity, the alert and the texts that all findings with one [`Reason`] share. The English
+/// texts are also the keys of their translations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReasonDescription {
@@ -165,6 +165,9 @@ impl Finding {
         let description = reason.description();
         debug_assert_eq!(description.template.matches("{}").count(), values.len());
         let values = Vec::from_iter(values.iter().map(|value| value.to_string()));
+
+        // Interleave the pieces of the template with the values. The last piece has no value after
+        // it.
         let message_parts = description
             .template
             .split("{}")

@@ -96,8 +96,8 @@ impl BrokerSelector {
         Ok(masters(&groups).into_values().collect())
     }
 
-    /// Returns a client for the selected brokers, and resolves `--broker` to an address. With an
-    /// address, no name server is needed.
+    /// Returns a client for the selected brokers, and replaces a pod name in `--broker` with its
+    /// address. A client for one address needs no name server.
     async fn admin(&mut self, global: &GlobalArgs) -> Result<AdminClient> {
         match &mut self.address {
             Some(address) => {
@@ -131,14 +131,15 @@ async fn run_status(global: &GlobalArgs, mut args: BrokerStatusArgs) -> Result<(
             stats.retain(|key, _| !is_per_disk(key));
         }
 
-        // Brokers that are not in controller mode reject this request.
+        // Add the failover status. Ignore an error, because brokers that are not in controller mode
+        // reject this request.
         if let Ok(status) = admin.failover_status(&address).await {
             stats.extend(failover::member_values(&status));
         }
         stats_by_address.insert(address, stats);
     }
 
-    show(&admin, &stats_by_address, args.output).await
+    print_values(&admin, &stats_by_address, args.output).await
 }
 
 async fn run_config(global: &GlobalArgs, mut args: BrokerConfigArgs) -> Result<()> {
@@ -161,9 +162,11 @@ async fn run_config(global: &GlobalArgs, mut args: BrokerConfigArgs) -> Result<(
         config_by_address.values().any(|values| !values.is_empty()),
         "no key contains `{key_filter}`"
     );
-    show(&admin, &config_by_address, args.output).await
+    print_values(&admin, &config_by_address, args.output).await
 }
 
+/// Applies the `KEY=VALUE` changes to the brokers at `addresses`. Asks for confirmation first if a
+/// change can hide or delete messages.
 async fn change_config(
     admin: &AdminClient,
     addresses: &[String],
@@ -176,14 +179,16 @@ async fn change_config(
         .collect::<Result<BTreeMap<_, _>>>()?;
 
     // Check all brokers before changing any, and collect what the changes would do to messages.
-    let mut worst_loss = MessageLoss::Deleted;
+    // `Hidden` needs the stricter confirmation (a script must pass `--yes`), so it takes precedence
+    // over `Deleted`.
+    let mut loss_to_confirm = MessageLoss::Deleted;
     let mut effects = Vec::new();
     for address in addresses {
         let current_config = admin.broker_config(address).await?.values;
         let broker = name_at(admin, address).await;
         for (key, new) in &changes {
-            // Brokers accept a change of an unknown key, so reject it here. The key may be an alias
-            // of the name that the broker reports.
+            // A broker would accept a change of an unknown key, so reject such a key here. If `key`
+            // is an alias, the broker reports the value under the key's main name.
             let old = current_config
                 .get(key)
                 .or_else(|| current_config.get(find_key(key)?.name))
@@ -194,7 +199,7 @@ async fn change_config(
             };
             let verb = match loss {
                 MessageLoss::Hidden => {
-                    worst_loss = loss;
+                    loss_to_confirm = loss;
                     "hides"
                 }
                 MessageLoss::Deleted => "can delete",
@@ -206,7 +211,7 @@ async fn change_config(
     }
 
     if !effects.is_empty() {
-        args.confirm.confirm(worst_loss, &effects.join("; "))?;
+        args.confirm.confirm(loss_to_confirm, &effects.join("; "))?;
     }
 
     for address in addresses {
@@ -258,7 +263,7 @@ fn parse_key_value(text: &str) -> Result<(String, String)> {
 }
 
 /// Prints the keys and values of each broker.
-async fn show(
+async fn print_values(
     admin: &AdminClient,
     values_by_address: &BTreeMap<String, BTreeMap<String, String>>,
     output: OutputFormat,

@@ -56,7 +56,7 @@ pub(crate) async fn run(name_servers: &str, command: ClusterCommand) -> Result<(
     match command {
         ClusterCommand::List(args) => {
             let admin = admin(name_servers);
-            let brokers = brokers(&admin).await?;
+            let brokers = broker_rows(&admin).await?;
             args.output.show(&brokers, || table(&brokers).print())?;
             if args.output == OutputFormat::Table {
                 print(&failover::summary(&admin).await);
@@ -80,7 +80,9 @@ pub(crate) fn print_list(name_servers: &str) -> Result<()> {
     // another runtime.
     std::thread::scope(|scope| {
         let thread_result = scope
-            .spawn(|| block_on(async { Ok(table(&brokers(&admin(name_servers)).await?).text()) }))
+            .spawn(|| {
+                block_on(async { Ok(table(&broker_rows(&admin(name_servers)).await?).text()) })
+            })
             .join();
         let text = thread_result.map_err(|_| anyhow::anyhow!("a thread panicked"))??;
         tell!("{}", text.trim_end());
@@ -88,7 +90,9 @@ pub(crate) fn print_list(name_servers: &str) -> Result<()> {
     })
 }
 
-async fn brokers(admin: &AdminClient) -> Result<Vec<ClusterListBrokerRow>> {
+/// Returns a row for every registered broker, with the figures that the broker reports. A broker
+/// that cannot be queried still gets a row, which holds the error.
+async fn broker_rows(admin: &AdminClient) -> Result<Vec<ClusterListBrokerRow>> {
     let info = admin.cluster_info().await?;
 
     let mut brokers = Vec::new();
@@ -103,6 +107,8 @@ async fn brokers(admin: &AdminClient) -> Result<Vec<ClusterListBrokerRow>> {
                     Err(error) => (BrokerRuntimeInfo::default(), Some(error)),
                 };
 
+                // A broker that does not report whether it acts as a master counts as active if it
+                // has responded with any figures.
                 brokers.push(ClusterListBrokerRow {
                     cluster: cluster.clone(),
                     broker_name: group.broker_name.clone(),

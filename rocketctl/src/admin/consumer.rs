@@ -118,17 +118,17 @@ pub(crate) async fn run(name_servers: &str, command: ConsumerCommand) -> Result<
     }
 }
 
-/// Describes a group, sampling its offsets for as long as the diagnosis needs. Returns `None` if no
-/// broker knows the group.
+/// Describes a group, sampling its offsets for as long as the diagnosis needs, up to
+/// [`MAX_SAMPLES`] more times. Returns `None` if no broker knows the group.
 async fn describe(admin: &AdminClient, group: &str) -> Result<Option<ConsumerGroupDescription>> {
     let mut history = ConsumerGroupHistory::default();
     let mut description = admin.describe_group(group, &mut history).await?;
 
     for sample in 0..MAX_SAMPLES {
-        if !description
+        let needs_more_samples = description
             .as_ref()
-            .is_some_and(|description| description.needs_more_samples)
-        {
+            .is_some_and(|description| description.needs_more_samples);
+        if !needs_more_samples {
             break;
         }
 
@@ -145,8 +145,10 @@ async fn describe(admin: &AdminClient, group: &str) -> Result<Option<ConsumerGro
     Ok(description)
 }
 
+/// Prints the queues, members, subscriptions, rates and diagnosis of a group.
 fn print_description(group: &ConsumerGroupDescription) {
-    if group.lite.is_none() || !group.queues.is_empty() {
+    let has_only_lite_topics = group.lite.is_some() && group.queues.is_empty();
+    if !has_only_lite_topics {
         say!("{}", queue_table(group).text());
     }
     if let Some(lite) = &group.lite {
@@ -249,7 +251,8 @@ fn print_lite_lag(lite: &LiteTopicLagSummary) {
     say!("{}", table.text());
 }
 
-/// Fails if no master has the group. Succeeds if the user lacks the permission to check.
+/// Fails unless some master has the group. If a master denies the permission to check, the group is
+/// assumed to exist.
 pub(super) async fn require_group(admin: &AdminClient, group: &str) -> Result<()> {
     let mut failure = anyhow!("no broker knows the group {group}");
     for master in admin.masters(None).await?.values() {
@@ -276,10 +279,14 @@ pub(super) fn note_covered_brokers(route: &TopicRouteData) {
     );
 }
 
+/// Runs `consumer reset`: shows how the offset of each queue would move and, with `--execute`, also
+/// moves it.
 async fn reset(admin: &AdminClient, args: &ConsumerResetArgs) -> Result<()> {
     let group = &args.group;
     let topic = &args.topic;
     let route = admin.require_route(topic).await?;
+
+    // A slave would acknowledge the reset, but its master would never learn of it.
     if args.execute {
         require_masters(&route.broker_datas)?;
     }
@@ -294,10 +301,12 @@ async fn reset(admin: &AdminClient, args: &ConsumerResetArgs) -> Result<()> {
             args.confirm.confirm(MessageLoss::Hidden, &effect)?;
         }
 
-        // Show only the rows of the brokers on which the reset has succeeded.
+        let force = true; // Offsets may move forwards too.
         let outcomes = admin
-            .reset_offsets(&route, group, topic, args.to, true)
+            .reset_offsets(&route, group, topic, args.to, force)
             .await;
+
+        // Keep only the rows of the brokers on which the reset has succeeded.
         for (broker, outcome) in outcomes {
             if let Err(error) = outcome {
                 rows.retain(|row| row.broker != broker);
@@ -336,6 +345,7 @@ fn print_reset(rows: &[OffsetResetPreviewRow]) {
     table.print();
 }
 
+/// Runs `consumer progress` for one group: shows its offsets and its lag in each queue.
 async fn show_group(admin: &AdminClient, group: &str, args: &ConsumerProgressArgs) -> Result<()> {
     let Some(stats) = admin.group_stats(group, args.topic.as_deref()).await? else {
         bail!("no broker knows the group {group}")

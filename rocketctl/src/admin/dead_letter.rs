@@ -78,8 +78,11 @@ fn row(broker: &str, message: &MessageExt) -> DeadLetterRow {
     }
 }
 
-/// Returns the route of a group's dead-letter topic, and up to `max` of its newest messages.
-async fn newest(
+/// Returns the route of a group's dead-letter topic, and up to `max` of its newest messages, newest
+/// first. Both are empty if the group exists but has never had a dead letter.
+///
+/// Fails if a broker of the route cannot be read.
+async fn newest_dead_letters(
     admin: &AdminClient,
     group: &str,
     max: usize,
@@ -92,6 +95,7 @@ async fn newest(
     };
     note_covered_brokers(&route);
 
+    // Match every message, and limit only the number of results.
     let criteria = MessageSearchCriteria {
         to_ms: i64::MAX,
         ..MessageSearchCriteria::default()
@@ -120,7 +124,7 @@ pub(crate) async fn run(name_servers: &str, command: DeadLetterCommand) -> Resul
     match command {
         DeadLetterCommand::Resend(args) => resend(&admin, &args).await,
         DeadLetterCommand::List { group, max, output } => {
-            let (_, rows) = newest(&admin, &group, max).await?;
+            let (_, rows) = newest_dead_letters(&admin, &group, max).await?;
             output.show(&rows, || {
                 let mut table = TextTable::new(["ID", "STORED", "TOPIC", "ATTEMPTS", "BODY"]);
                 for row in &rows {
@@ -139,11 +143,14 @@ pub(crate) async fn run(name_servers: &str, command: DeadLetterCommand) -> Resul
     }
 }
 
+/// Runs `dead-letter resend`. Tries every selected message, and fails at the end if any of them was
+/// not acknowledged.
 async fn resend(admin: &AdminClient, args: &DeadLetterResendArgs) -> Result<()> {
     let group = args.group.as_str();
-    let (route, mut rows) = newest(admin, group, usize::MAX).await?;
+    let (route, mut rows) = newest_dead_letters(admin, group, usize::MAX).await?;
 
-    // A message that was resent and failed again is stored twice. Resend only one copy.
+    // Keep the selected messages. A message that was resent and failed again is stored twice with
+    // the same id, so keep only its newest copy.
     let mut selected_ids = BTreeSet::new();
     rows.retain(|row| {
         let is_selected = args.all || args.ids.contains(&row.id);
@@ -154,7 +161,7 @@ async fn resend(admin: &AdminClient, args: &DeadLetterResendArgs) -> Result<()> 
         ensure!(selected_ids.contains(id), "{group} has no dead letter {id}");
     }
 
-    // Resend the oldest message first.
+    // The rows are ordered newest first. Resend the oldest message first.
     let mut failure_count = 0;
     for row in rows.iter().rev() {
         let id = sanitize(&row.id);
@@ -179,7 +186,8 @@ async fn resend(admin: &AdminClient, args: &DeadLetterResendArgs) -> Result<()> 
     Ok(())
 }
 
-/// Reads one dead letter and sends a copy of it. Returns the copy's queue and the broker's response.
+/// Reads one dead letter and sends a copy of it. Returns the copy's queue and the broker's
+/// response.
 async fn resend_one(
     admin: &AdminClient,
     args: &DeadLetterResendArgs,

@@ -49,7 +49,8 @@ pub(crate) enum ElectionStatus {
 }
 
 impl ElectionStatus {
-    /// Finds out the mode of a broker by requesting the status of each mode in turn.
+    /// Finds out the mode of a broker by requesting the status of each mode in turn. A broker
+    /// rejects the request of a mode that it is not in, so one that rejects both has a fixed role.
     pub(crate) async fn of(admin: &AdminClient, broker: &str) -> admin::Result<Self> {
         let is_other_mode = |error: &AdminError| {
             let codes = [REQUEST_CODE_NOT_SUPPORTED, response_code::SYSTEM_ERROR];
@@ -72,17 +73,22 @@ pub(crate) fn fixed_roles_error(name: &str) -> anyhow::Error {
     )
 }
 
+/// Runs `promote`: makes another member the master of a broker group.
+///
+/// The group's mode decides how. In a dledger group, the leader transfers its leadership. In
+/// controller mode, the controller holds an election. With fixed roles, the command fails.
 pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> Result<()> {
     args.confirm.confirm_loss(args.accept_loss)?;
 
-    // The argument is either a broker group, or the pod that should become the master.
+    // The argument is either a broker group, or the pod that should become the master. It is looked
+    // up as a pod only if `--to` is absent and no registered group has that name.
     let mut registered_groups = admin.cluster_info().await?.broker_addr_table;
     let pod = if args.to.is_none() && !registered_groups.contains_key(&args.group) {
         names::find(admin, &args.group).await.ok()
     } else {
         None
     };
-    let (group, to) = match &pod {
+    let (group, requested_member) = match &pod {
         Some(pod) => (pod.group.as_str(), Some(pod.address.as_str())),
         None => (args.group.as_str(), args.to.as_deref()),
     };
@@ -95,30 +101,50 @@ pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> 
         return Err(fixed_roles_error(group));
     }
     if !modes.dledger_members.is_empty() {
-        return promote_dledger(admin, group, &modes.dledger_members, to, args.accept_loss).await;
+        return promote_dledger(
+            admin,
+            group,
+            &modes.dledger_members,
+            requested_member,
+            args.accept_loss,
+        )
+        .await;
     }
 
-    // Members without a master may not be registered, so only the controller knows the group.
-    let groups = match admin.controller_groups().await {
+    // The group is in controller mode, or none of its members could be queried. Members without a
+    // master may not be registered, so look the group up at the controller. Name servers without a
+    // controller reject the request, which is an error only if a member uses a controller.
+    let controller_groups = match admin.controller_groups().await {
         Err(error) if error.code() == Some(REQUEST_CODE_NOT_SUPPORTED) && !modes.has_controller => {
             Vec::new()
         }
         response => response?,
     };
-    let Some((status, new_master)) = find_controller_group(&groups, group, to) else {
+
+    // If the group is not found, the failure to query one of its members is the more useful error.
+    let Some((status, new_master)) =
+        find_controller_group(&controller_groups, group, requested_member)
+    else {
         return Err(match modes.last_error {
             Some(error) => error.into(),
             None => anyhow!("there is no broker {group}; `rocketctl cluster list` shows the names"),
         });
     };
 
-    let member = new_master.map(|name| member_id(status, name)).transpose()?;
-    let address = elect(admin, &status.broker_name, member, args.accept_loss).await?;
+    let member_to_elect = new_master.map(|name| member_id(status, name)).transpose()?;
+    let address = elect(
+        admin,
+        &status.broker_name,
+        member_to_elect,
+        args.accept_loss,
+    )
+    .await?;
     await_registration(admin, &status.broker_name, &address).await;
     Ok(())
 }
 
-/// Finds the group that `name` refers to, and returns it with the member to promote, if one is named.
+/// Finds the group that `name` refers to, and returns it with the member to promote, if one is
+/// named.
 ///
 /// `name` is the name of a group or, unless `to` is given, the pod of the member to promote.
 fn find_controller_group<'a>(
@@ -153,10 +179,10 @@ struct MemberModes {
 impl MemberModes {
     /// Queries the brokers at these addresses concurrently.
     async fn probe(admin: &AdminClient, addresses: &[String]) -> Self {
-        let impatient = admin.clone().with_timeout(PROBE_TIMEOUT);
+        let probe_client = admin.clone().with_timeout(PROBE_TIMEOUT);
         let requests = addresses
             .iter()
-            .map(|address| ElectionStatus::of(&impatient, address));
+            .map(|address| ElectionStatus::of(&probe_client, address));
         let responses = join_all(requests).await;
 
         let mut modes = Self::default();
@@ -191,6 +217,8 @@ impl DLedgerReplica {
         }
     }
 
+    /// Returns the current leader. A deposed leader may still claim the role, so the highest term
+    /// wins.
     fn leader(members: &[Self]) -> Option<&Self> {
         let leaders = members
             .iter()
@@ -199,6 +227,8 @@ impl DLedgerReplica {
     }
 }
 
+/// Transfers the leadership of a dledger group to the member `to`, or to any other member, and
+/// waits for the new leader to register. `to` is a member's address, id or pod.
 async fn promote_dledger(
     admin: &AdminClient,
     group: &str,
@@ -207,6 +237,7 @@ async fn promote_dledger(
     accept_loss: bool,
 ) -> Result<()> {
     let leader = DLedgerReplica::leader(members).with_context(|| no_dledger_leader(group))?;
+
     let find_member = |name: &str| {
         let has_name = |m: &&DLedgerReplica| {
             m.address == name || m.status.self_id == name || is_pod(&m.name, name)
@@ -261,13 +292,16 @@ fn member_id(status: &BrokerGroupFailoverStatus, name: &str) -> Result<ReplicaId
     })
 }
 
-/// Asks the controller to elect a master, and prints the result. Returns the master's address.
+/// Asks the controller to elect `member` as the master, or the most suitable member if it is
+/// `None`, and prints the result. Returns the master's address.
 pub(crate) async fn elect(
     admin: &AdminClient,
     group: &str,
     member: Option<ReplicaId>,
     accept_loss: bool,
 ) -> Result<String> {
+    // Collect the addresses of the group's members by id, both from the group's state and from the
+    // members' own reports. They serve only to show names, so an error is ignored.
     let groups = admin.controller_groups().await.unwrap_or_default();
     let mut members = BTreeMap::new();
     for status in groups.into_iter().filter(|s| s.broker_name == group) {
@@ -280,7 +314,7 @@ pub(crate) async fn elect(
         );
     }
 
-    // The controller's texts refer to members by id. Show their names instead.
+    // The controller's texts refer to members as `member ID`. Replace that with their names.
     let with_names = |text: String| {
         members.iter().fold(text, |text, (id, addresses)| {
             text.replace(
@@ -308,9 +342,12 @@ pub(crate) async fn elect(
 
 /// Asks the leader of a dledger group to transfer its leadership, waits for the transfer, and
 /// prints the result. Returns the new leader's id.
+///
+/// `old_leader_address` is the address of the current leader. `to` is the id of the member that
+/// should take over, or `None` for any other member.
 pub(crate) async fn transfer_leadership(
     admin: &AdminClient,
-    leader: &str,
+    old_leader_address: &str,
     to: Option<&str>,
     accept_loss: bool,
     name_of_id: impl Fn(&str) -> String,
@@ -320,14 +357,18 @@ pub(crate) async fn transfer_leadership(
         "--accept-loss does not apply to a dledger group: only a member with all messages can lead it"
     );
 
-    let old_leader_id = admin.dledger_status(leader).await?.self_id;
+    let old_leader_id = admin.dledger_status(old_leader_address).await?.self_id;
     if to != Some(old_leader_id.as_str()) {
-        admin.dledger_transfer_leadership(leader, to).await?;
+        admin
+            .dledger_transfer_leadership(old_leader_address, to)
+            .await?;
     }
 
+    // Poll the old leader until it reports its successor. Its `leader_id` is empty while it knows
+    // no leader.
     let deadline = Instant::now() + TRANSFER_TIMEOUT;
     loop {
-        let status = admin.dledger_status(leader).await?;
+        let status = admin.dledger_status(old_leader_address).await?;
         let leader_id = status.leader_id;
         let group = status.group;
 
@@ -367,8 +408,8 @@ async fn await_registration(admin: &AdminClient, group: &str, master: &str) {
 /// Returns the table of the controller's groups, for printing after another table. The text is
 /// empty if the name servers have no controller or do not respond.
 pub(crate) async fn summary(admin: &AdminClient) -> String {
-    let impatient = admin.clone().with_timeout(PROBE_TIMEOUT);
-    match impatient.controller_groups().await {
+    let probe_client = admin.clone().with_timeout(PROBE_TIMEOUT);
+    match probe_client.controller_groups().await {
         Ok(groups) if !groups.is_empty() => format!("\n{}", groups_text(&groups)),
         Err(AdminError::Refused {
             code: response_code::CONTROLLER_NOT_LEADER,
@@ -435,9 +476,10 @@ pub(crate) async fn show(admin: &AdminClient, output: OutputFormat) -> Result<()
     }
 }
 
-/// Shows the term, the leader and the followers of each dledger group.
+/// Shows the term, the leader and the followers of each dledger group. Fails if a broker cannot be
+/// queried, or if there is no dledger group.
 async fn show_dledger_groups(admin: &AdminClient, output: OutputFormat) -> Result<()> {
-    let impatient = admin.clone().with_timeout(PROBE_TIMEOUT);
+    let probe_client = admin.clone().with_timeout(PROBE_TIMEOUT);
     let mut table = TextTable::new(["GROUP", "TERM", "LEADER", "FOLLOWERS"]);
     let mut statuses = Vec::new();
     let mut failures = Vec::new();
@@ -445,7 +487,7 @@ async fn show_dledger_groups(admin: &AdminClient, output: OutputFormat) -> Resul
     for (group, data) in admin.cluster_info().await?.broker_addr_table {
         let mut members = Vec::new();
         for address in data.broker_addrs.values() {
-            match ElectionStatus::of(&impatient, address).await {
+            match ElectionStatus::of(&probe_client, address).await {
                 Ok(ElectionStatus::DLedger(status)) => {
                     members.push(DLedgerReplica::new(admin, address, *status).await);
                 }
@@ -453,6 +495,8 @@ async fn show_dledger_groups(admin: &AdminClient, output: OutputFormat) -> Resul
                 Err(error) => failures.push(error.to_string()),
             }
         }
+
+        // Skip a group in which no broker has responded as a dledger member.
         if members.is_empty() {
             continue;
         }
@@ -481,6 +525,8 @@ async fn show_dledger_groups(admin: &AdminClient, output: OutputFormat) -> Resul
     Ok(())
 }
 
+/// Formats the controller's groups as a table, followed by a line for each group that has no
+/// master.
 fn groups_text(groups: &[BrokerGroupFailoverStatus]) -> String {
     let mut table = TextTable::new(["GROUP", "EPOCH", "MASTER", "IN SYNC", "LAST ELECTION"]);
     let mut problems = String::new();
@@ -488,6 +534,8 @@ fn groups_text(groups: &[BrokerGroupFailoverStatus]) -> String {
     for status in groups {
         let name = &status.broker_name;
         let state = status.state.as_ref();
+
+        // A new group has no state yet, so the cells that come from the state are empty.
         let state_text =
             |text: fn(&BrokerGroupState) -> String| state.map(text).unwrap_or_default();
         let master = match &status.problem {

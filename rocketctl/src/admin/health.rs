@@ -52,6 +52,8 @@ fn label(severity: Option<Severity>) -> String {
     }
 }
 
+/// Prints the overall status and the server counts, and then each finding with its impact and
+/// remedy.
 fn print(health: &ClusterHealth) {
     let name_servers = health.name_servers;
     let brokers = health.brokers;
@@ -62,6 +64,8 @@ fn print(health: &ClusterHealth) {
         name_servers.online,
         name_servers.expected
     );
+
+    // The list of brokers comes from the name servers, so it is unknown if none of them responds.
     if name_servers.online == 0 {
         say!("Brokers:       unknown");
     } else {

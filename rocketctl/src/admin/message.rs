@@ -71,7 +71,8 @@ async fn view(admin: &AdminClient, args: &MessageViewArgs) -> Result<()> {
     })
 }
 
-/// Looks up a message in the given topic or, without a topic, on the broker that its offset id names.
+/// Looks up a message in the given topic or, without a topic, on the broker that its offset id
+/// names.
 async fn find_by_id(admin: &AdminClient, args: &MessageViewArgs) -> Result<Option<MessageExt>> {
     if let Some(topic) = &args.topic {
         let route = admin.require_route(topic).await?;
@@ -158,6 +159,7 @@ fn print_consumption(groups: &[MessageConsumption]) {
     table.print();
 }
 
+/// Prints the fields of a message, one on each line.
 fn print(message: &MessageExt) {
     let property = |name: &str| message.properties.get(name).cloned().unwrap_or_default();
     let host = message.store_host.to_string();

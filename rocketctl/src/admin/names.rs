@@ -20,8 +20,8 @@ pub(crate) async fn name_at(admin: &AdminClient, address: &str) -> String {
     if let Some(pod) = local_pod_at(address) {
         return pod;
     }
-    let impatient = admin.clone().with_timeout(PROBE_TIMEOUT);
-    let info = impatient.broker_runtime_info(address).await;
+    let probe_client = admin.clone().with_timeout(PROBE_TIMEOUT);
+    let info = probe_client.broker_runtime_info(address).await;
     let pod = info.ok().and_then(|info| info.pod_name());
     pod.unwrap_or_else(|| address.to_owned())
 }
@@ -59,6 +59,8 @@ pub(crate) async fn find(admin: &AdminClient, name: &str) -> Result<RegisteredBr
     select(brokers.await, name)
 }
 
+/// Selects the one broker that `name` refers to: the master if `name` is a broker group, and
+/// otherwise the broker with that address or pod name.
 fn select(brokers: Vec<RegisteredBroker>, name: &str) -> Result<RegisteredBroker> {
     let is_group = brokers.iter().any(|broker| broker.group == name);
     let (mut matches, others): (Vec<_>, Vec<_>) = brokers.into_iter().partition(|broker| {

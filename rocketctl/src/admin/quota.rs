@@ -140,7 +140,8 @@ pub(crate) async fn run(global: &GlobalArgs, command: QuotaCommand) -> Result<()
     }
 }
 
-/// Applies `change` to the quota on each master that has the user, topic or group.
+/// Applies `change` to the quota of `owner` on each master that has this user, topic or group, and
+/// prints the new quota. Fails if no master has the owner.
 async fn change(
     global: &GlobalArgs,
     owner: &QuotaOwnerArgs,
@@ -242,6 +243,8 @@ async fn change_group(
         "a consumer group does not send messages: use --messages-out or --bytes-out instead"
     );
 
+    // The request carries only the changes to the attributes (`+key`, `-key`). The request that
+    // creates a group also updates an existing one.
     let mut after = group.attributes.clone();
     quota.write_attributes(&mut after);
     group.attributes = admin::attribute_patch(&group.attributes, &after);
@@ -257,9 +260,11 @@ fn describe(quota: Quota) -> String {
     quota.limits().map(limit).collect::<Vec<_>>().join(" ")
 }
 
+/// Runs `quota list`: shows every user, topic and group that has a quota, once for each master.
 async fn list(global: &GlobalArgs, args: QuotaListArgs) -> Result<()> {
     let (admin, masters) = masters(global, &args.target).await?;
 
+    // Each entry is the owner's scope, the owner's name, its quota, and the broker's name.
     let mut quotas = Vec::new();
     for master in &masters {
         let broker = name_at(&admin, master).await;

@@ -135,6 +135,8 @@ async fn topic_names(admin: &AdminClient, args: &TopicListArgs) -> Result<Vec<St
     };
 
     let info = admin.cluster_info().await?;
+
+    // Brokers create a topic named after each cluster and each broker group.
     let is_internal = |topic: &str| {
         info.cluster_addr_table.contains_key(topic)
             || info.broker_addr_table.contains_key(topic)
@@ -147,6 +149,8 @@ async fn topic_names(admin: &AdminClient, args: &TopicListArgs) -> Result<Vec<St
         .collect())
 }
 
+/// Prints one row for each broker group of a route, with its queues and the addresses of its
+/// brokers.
 fn print_route(route: &TopicRouteData) {
     let mut table = TextTable::new([
         "BROKER",
@@ -158,12 +162,14 @@ fn print_route(route: &TopicRouteData) {
         "SLAVES",
     ]);
 
-    for queue in &route.queue_datas {
-        let broker = route
+    for queue_data in &route.queue_datas {
+        let broker_data = route
             .broker_datas
             .iter()
-            .find(|b| b.broker_name == queue.broker_name);
-        let addresses = broker.map(|b| b.broker_addrs.clone()).unwrap_or_default();
+            .find(|b| b.broker_name == queue_data.broker_name);
+        let addresses = broker_data
+            .map(|b| b.broker_addrs.clone())
+            .unwrap_or_default();
         let master = addresses.get(&MASTER_ID).map_or("none", String::as_str);
         let slaves: Vec<&str> = addresses
             .iter()
@@ -172,11 +178,11 @@ fn print_route(route: &TopicRouteData) {
             .collect();
 
         table.row([
-            queue.broker_name.clone(),
-            broker.map(|b| b.cluster.clone()).unwrap_or_default(),
-            queue.read_queue_nums.to_string(),
-            queue.write_queue_nums.to_string(),
-            perm_text(queue.perm),
+            queue_data.broker_name.clone(),
+            broker_data.map(|b| b.cluster.clone()).unwrap_or_default(),
+            queue_data.read_queue_nums.to_string(),
+            queue_data.write_queue_nums.to_string(),
+            perm_text(queue_data.perm),
             master.to_owned(),
             slaves.join(" "),
         ]);
@@ -280,6 +286,7 @@ impl TopicDescription {
         Ok(())
     }
 
+    /// Prints the topic's settings, the offsets of its queues, and the lag of each group.
     fn print(&self) {
         let message_count = |queue: &QueueOffsets| queue.max_offset - queue.min_offset;
 
@@ -357,6 +364,8 @@ pub(crate) fn default_config(topic: &str) -> TopicConfig {
     TopicConfig::new(topic, DEFAULT_QUEUES, PERM_READ | PERM_WRITE)
 }
 
+/// Runs `topic create`: creates the topic on the selected masters, or changes its settings on those
+/// that have it already.
 async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
     let topic = &args.topic;
     check_name(topic)?;
@@ -370,6 +379,8 @@ async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
         "no master is registered on which the topic could be created"
     );
 
+    // The patch has only the options that were given. `--perm` is `r`, `w` or `rw`, and each letter
+    // adds one permission bit.
     let perm_bit = |letter| if letter == 'r' { PERM_READ } else { PERM_WRITE };
     let patch = TopicConfigPatch {
         read_queues: args.read_queues.or(args.queues).map(i32::from),
@@ -404,6 +415,7 @@ async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
         args.confirm.confirm(MessageLoss::Hidden, &effect)?;
     }
 
+    // Print the brokers that have saved the topic before reporting any failure.
     let report = admin.apply_topic_changes(&changes).await;
     for (change, result) in changes.iter().zip(&report.broker_results) {
         if result.is_ok() {
@@ -429,7 +441,8 @@ async fn delete(admin: &AdminClient, args: &TopicDeleteArgs) -> Result<()> {
         .await
         .with_context(|| format!("cannot read the settings of {topic}, so nothing was deleted"))?;
     if configs.iter().all(Option::is_none) {
-        // An earlier deletion may have failed on a name server, which then still has the route.
+        // No master has the topic, but an earlier deletion may have failed on a name server. Try to
+        // remove such a leftover route.
         let _ = admin.delete_topic_in_name_servers(topic, cluster).await;
         return Err(AdminError::TopicNotFound(topic.clone()).into());
     }

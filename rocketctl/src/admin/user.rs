@@ -164,7 +164,7 @@ fn password(args: &UserCreateArgs) -> Result<String> {
 }
 
 /// Trims and validates the topic or group name in the value of `option`. The name may end with `*`.
-fn resource<'a>(option: &str, text: &'a str) -> Result<&'a str> {
+fn parse_resource_name<'a>(option: &str, text: &'a str) -> Result<&'a str> {
     let name = text.trim();
     if name == "*" || is_valid_name(name.strip_suffix('*').unwrap_or(name)) {
         Ok(name)
@@ -173,7 +173,8 @@ fn resource<'a>(option: &str, text: &'a str) -> Result<&'a str> {
     }
 }
 
-/// Returns the policy entries that `--publish` and `--consume` grant.
+/// Returns the policy entries that `--publish` and `--consume` grant, with one entry for each
+/// resource.
 fn permissions(args: &UserCreateArgs) -> Result<Vec<PolicyEntryInfo>> {
     /// Consumers need `Get` to query the minimum and maximum offsets of a queue.
     const CONSUMER_ACTIONS: [&str; 2] = ["Sub", "Get"];
@@ -186,7 +187,7 @@ fn permissions(args: &UserCreateArgs) -> Result<Vec<PolicyEntryInfo>> {
 
     let mut entries: Vec<PolicyEntryInfo> = Vec::new();
     for value in &args.publish {
-        let topic = resource("--publish", value)?;
+        let topic = parse_resource_name("--publish", value)?;
         entries.push(allow(format!("Topic:{topic}"), &["Pub"]));
     }
 
@@ -194,10 +195,11 @@ fn permissions(args: &UserCreateArgs) -> Result<Vec<PolicyEntryInfo>> {
         let (topic_text, group_text) = value
             .split_once(':')
             .with_context(|| format!("--consume {value}: expected topic:group"))?;
-        let topic = resource("--consume", topic_text)?;
-        let group = resource("--consume", group_text)?;
+        let topic = parse_resource_name("--consume", topic_text)?;
+        let group = parse_resource_name("--consume", group_text)?;
 
-        // Each resource has only one entry, so extend the topic's entry if there is one.
+        // The topic may have an entry already. An entry from `--publish` gains the consumer's
+        // actions, and one from an earlier `--consume` has them.
         let topic_resource = format!("Topic:{topic}");
         match entries
             .iter_mut()
@@ -210,7 +212,8 @@ fn permissions(args: &UserCreateArgs) -> Result<Vec<PolicyEntryInfo>> {
             None => entries.push(allow(topic_resource, &CONSUMER_ACTIONS)),
         }
 
-        // Also grant `TOOLS_GROUP`, the group as which the tools and the console read messages.
+        // Allow the consumer group, and also `TOOLS_GROUP`, which the tools and the console use to
+        // read messages.
         for (name, actions) in [(group, &CONSUMER_ACTIONS[..]), (TOOLS_GROUP, &["Sub"])] {
             let group_resource = format!("Group:{name}");
             if !entries.iter().any(|entry| entry.resource == group_resource) {
@@ -222,43 +225,49 @@ fn permissions(args: &UserCreateArgs) -> Result<Vec<PolicyEntryInfo>> {
     Ok(entries)
 }
 
-/// Merges the user's existing permissions into the `new_entries` entries.
+/// Returns `new_entries`, each merged with the user's existing entry for the same resource.
 ///
 /// The broker replaces an existing entry for the same resource, so a new entry must keep the
-/// actions and source addresses of the entry that it replaces.
+/// actions and source addresses of the entry that it replaces. Fails if the existing entry denies
+/// access.
 fn merge_permissions(
     existing_acl: Option<AclInfo>,
     new_entries: &[PolicyEntryInfo],
 ) -> Result<Vec<PolicyEntryInfo>> {
     let mut entries = new_entries.to_vec();
+
+    // New entries go into the user's custom policy, so they replace nothing in the default policy.
     let policies = existing_acl.into_iter().flat_map(|acl| acl.policies);
     let custom_policies =
         policies.filter(|policy| policy.policy_type.as_deref() != Some("Default"));
 
     for mut old_entry in custom_policies.flat_map(|policy| policy.entries) {
-        let Some(entry) = entries
+        let Some(new_entry) = entries
             .iter_mut()
             .find(|e| e.resource == old_entry.resource)
         else {
             continue;
         };
-        if old_entry.decision != entry.decision {
+        if old_entry.decision != new_entry.decision {
             bail!(
                 "the user exists and is denied {}: remove that with `mqadmin deleteAcl` first",
                 old_entry.resource
             );
         }
 
-        entry
+        // Keep the old entry, and append the actions that it lacks.
+        new_entry
             .actions
             .retain(|action| !old_entry.actions.contains(action));
-        old_entry.actions.append(&mut entry.actions);
-        *entry = old_entry;
+        old_entry.actions.append(&mut new_entry.actions);
+        *new_entry = old_entry;
     }
 
     Ok(entries)
 }
 
+/// Runs `user create`: creates the user on each selected master, and adds the requested permissions
+/// to any that the user has there.
 async fn create(global: &GlobalArgs, args: UserCreateArgs) -> Result<()> {
     if args.user.trim().is_empty() || args.user.trim() != args.user {
         bail!("{:?} is not the name of a user", args.user);
@@ -275,7 +284,7 @@ async fn create(global: &GlobalArgs, args: UserCreateArgs) -> Result<()> {
     let subject = format!("User:{}", args.user);
     let (admin, masters) = masters(global, &args.target).await?;
     for master in masters {
-        // This also succeeds if the user already exists with the same password and type.
+        // Creating the user succeeds even if it already exists with the same password and type.
         admin.create_user(&master, &info).await?;
         if !entries.is_empty() {
             let existing_acl = admin.acl(&master, &subject).await?;
@@ -322,6 +331,7 @@ fn auth_disabled_reason(config: &BTreeMap<String, String>) -> Option<&'static st
     }
 }
 
+/// Runs `user list`: shows each user with its permissions, once for each master.
 async fn list(global: &GlobalArgs, args: UserListArgs) -> Result<()> {
     let (admin, masters) = masters(global, &args.target).await?;
 
@@ -418,10 +428,10 @@ mod tests {
     #[test]
     fn names_in_permissions_are_trimmed_and_checked() {
         for (text, name) in [(" b", "b"), ("orders-* ", "orders-*"), ("*", "*")] {
-            assert_eq!(resource("--publish", text).unwrap(), name);
+            assert_eq!(parse_resource_name("--publish", text).unwrap(), name);
         }
         for wrong in ["", " ", "a b", "a*b", "Topic:a"] {
-            assert!(resource("--publish", wrong).is_err(), "{wrong}");
+            assert!(parse_resource_name("--publish", wrong).is_err(), "{wrong}");
         }
     }
 }

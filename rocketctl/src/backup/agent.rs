@@ -1,7 +1,8 @@
 //! The backup agent, `backup create --every`, which makes backups until it is stopped.
 //!
-//! Over HTTP, the agent serves metrics, accepts requests for named backups, and reports to an empty
-//! member of its broker group whether its own broker has data. It also runs the restore drills.
+//! Over HTTP, the agent serves metrics and accepts requests for named backups. It also tells a
+//! member of its broker group that starts with an empty volume whether the agent's own broker has
+//! data. Besides, it runs the restore drills.
 //!
 //! The agent runs beside a broker, so it never exits because of the object store, and an HTTP
 //! request never waits for a backup.
@@ -52,7 +53,7 @@ const BROKER_EXIT_TIMEOUT: Duration = Duration::from_secs(40);
 const FINAL_BACKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the agent checks whether the broker has exited, before the final backup.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The time that is added to two backup intervals before a backup is reported as overdue.
+/// A backup is reported as overdue after two backup intervals plus this time.
 const OVERDUE_GRACE: Duration = Duration::from_secs(600);
 /// The file that exists in the store while a broker is using it.
 const ABORT_FILE: &str = "abort";
@@ -111,7 +112,8 @@ struct BackupAgentStatus {
     has_backups_of_other_log: bool,
     /// The URL of the repository that holds the backups.
     repository_url: String,
-    /// [`backup::BackupCreateOutcome::lagging_store_end_phy_offset`] of the last attempt.
+    /// The end of the store's log, if the store lagged behind its backup at the last attempt. See
+    /// [`backup::BackupCreateOutcome::lagging_store_end_phy_offset`].
     lagging_store_end_phy_offset: Option<u64>,
     last_attempt_at: Option<Instant>,
     named_backups: BTreeMap<String, NamedBackupRequest>,
@@ -128,8 +130,9 @@ struct NamedBackupRequest {
 }
 
 impl BackupAgentStatus {
-    /// If backups are overdue, returns the reason. The alert rule `RocketMQBackupsFail` uses the
-    /// same time limit.
+    /// Returns the reason if backups are overdue: none has succeeded for too long, or none can
+    /// succeed because the repository has backups of another log. The alert rule
+    /// `RocketMQBackupsFail` uses the same time limit.
     fn overdue(&self, now_ms: i64) -> Option<String> {
         let limit_ms =
             i64::try_from((2 * self.interval + OVERDUE_GRACE).as_millis()).unwrap_or(i64::MAX);
@@ -159,8 +162,9 @@ impl BackupAgentStatus {
 
     /// Records an attempt that ended without an error.
     ///
-    /// `lagging_end_offset` is the end of the store's log if the store lags behind its backup. Such a store is
-    /// considered backed up only while it is catching up.
+    /// `lagging_end_offset` is the end of the store's log if the store lags behind its backup. Such
+    /// an attempt counts as a success only if that end has moved since the previous attempt, which
+    /// shows that the store is catching up.
     fn record_success(&mut self, started_at_ms: i64, lagging_end_offset: Option<u64>) {
         if lagging_end_offset.is_none() || lagging_end_offset != self.lagging_store_end_phy_offset {
             self.last_success_ms = Some(started_at_ms);
@@ -190,11 +194,14 @@ impl AgentState {
         else {
             return false;
         };
-        secret.is_signature(path.as_str(), signature.as_bytes())
+        secret.verify_base64(path.as_str(), signature.as_bytes())
     }
 
-    /// Registers a request for a named backup, or returns the progress of an earlier request with the
-    /// same name and id. Returns `None` if too many requests are pending.
+    /// Registers a request for a named backup, or returns the progress of an earlier request with
+    /// the same name and id. Returns `None` if too many requests are pending.
+    ///
+    /// The requester polls by repeating its request. The response has no backup until the backup
+    /// loop has made it.
     fn request_backup(
         &self,
         name: &str,
@@ -227,6 +234,7 @@ impl AgentState {
             return None;
         }
 
+        // The request is new. It replaces any request with the same name but another id.
         let entry = NamedBackupRequest {
             request: params,
             requested_at: Instant::now(),
@@ -273,6 +281,7 @@ impl AgentState {
             .fold(planned, Duration::min)
     }
 
+    /// Returns the `/metrics` page of the backups and, if they are enabled, of the drills.
     fn metrics(&self) -> String {
         let status = self.status.lock();
         let mut page = MetricsPage::new(MetricLabels::new());
@@ -323,8 +332,10 @@ impl AgentState {
         }
     }
 
-    /// Responds to `GET /stores/NAMESPACE/POD` with whether this agent's broker has data.
+    /// Responds to `GET /stores/NAMESPACE/POD` with whether this agent's broker has data, or with
+    /// 404 if the request is meant for another pod.
     fn has_data(&self, namespace: &str, name: &str) -> Response {
+        // The URL of a sidecar's repository ends with the namespace and the name of its pod.
         let directory = format!("/{namespace}/{name}");
         if !self.status.lock().repository_url.ends_with(&directory) {
             return StatusCode::NOT_FOUND.into_response();
@@ -345,7 +356,8 @@ pub(super) fn metrics() -> String {
     state.metrics()
 }
 
-/// Makes backups until the process gets a signal to stop.
+/// Runs the agent: makes a backup at the interval `every`, runs the drills and serves HTTP, until
+/// the process gets SIGTERM. A sidecar then makes one final backup.
 pub(super) async fn run(args: &BackupCreateArgs, every: Duration) -> Result<()> {
     let mut repository = ReloadingBackupRepository::new(&args.to);
     // Fail early on an unusable repository, except in a sidecar, whose exit would make the broker's
@@ -354,8 +366,9 @@ pub(super) async fn run(args: &BackupCreateArgs, every: Duration) -> Result<()> 
         repository.current()?;
     }
 
-    // The first process of a container ignores signals that it does not handle.
-    let mut stop =
+    // Handle SIGTERM explicitly: the first process of a container ignores signals that it does not
+    // handle.
+    let mut sigterm =
         signal(SignalKind::terminate()).context("cannot install the handler for SIGTERM")?;
 
     let secret = std::env::var(SECRET).ok().filter(|text| !text.is_empty());
@@ -386,6 +399,8 @@ pub(super) async fn run(args: &BackupCreateArgs, every: Duration) -> Result<()> 
         last_pruned_at: None,
         shared: shared.clone(),
     };
+
+    // Backups and drills run forever, so only the signal ends the `select!`.
     let backups = agent.run_periodically(args, every);
     let drills = async {
         if let Some(drills) = &shared.drills {
@@ -394,9 +409,11 @@ pub(super) async fn run(args: &BackupCreateArgs, every: Duration) -> Result<()> 
     };
     tokio::select! {
         _ = futures::future::join(backups, drills) => {}
-        _ = stop.recv() => {}
+        _ = sigterm.recv() => {}
     }
 
+    // Skip the final backup if backups are failing, because it would only delay the broker's
+    // restart.
     if args.sidecar && !shared.status.lock().has_last_attempt_failed {
         agent.run_final_backup(args).await;
     }
@@ -457,7 +474,7 @@ impl BackupAgent {
     /// Makes a backup, deletes old ones, and records the outcome. Returns whether both succeeded.
     async fn run_once(&mut self) -> bool {
         let backup_result = self.back_up().await;
-        let has_failed = backup_result.is_err();
+        let has_backup_failed = backup_result.is_err();
         let is_other_log = matches!(backup_result, Err(BackupError::OtherLog { .. }));
 
         let failure = match backup_result {
@@ -473,7 +490,7 @@ impl BackupAgent {
         let mut status = self.shared.status.lock();
         status.failures += u64::from(message.is_some());
         status.error = message;
-        status.has_last_attempt_failed = has_failed;
+        status.has_last_attempt_failed = has_backup_failed;
         status.has_backups_of_other_log = is_other_log;
         status.error.is_none()
     }
@@ -517,6 +534,9 @@ impl BackupAgent {
             status.record_success(started_at_ms, outcome.lagging_store_end_phy_offset);
             status.error.is_some()
         };
+
+        // After an error, print a line even if nothing was uploaded, to show that backups work
+        // again.
         report(&outcome, had_error);
 
         // A store that lags behind its backup has produced no new backup to name.
@@ -543,8 +563,10 @@ impl BackupAgent {
         let named_backup = match repository.named(name).await? {
             // An earlier process has already fulfilled this request.
             Some(existing) if existing.requester_id == params.id => Some(existing),
-            // A request must not take the name from another backup, which would then be deleted.
+            // Another backup holds the name, and has not expired. Leave the name with that backup,
+            // which could otherwise be pruned. `None` records that the name is taken.
             Some(existing) if existing.keep_until.is_none_or(|until| until > now_ms()) => None,
+            // The name is free, or its backup has expired.
             _ => {
                 let keep_until = params.keep_seconds.map(|s| now_ms() + i64::from(s) * 1_000);
                 Some(

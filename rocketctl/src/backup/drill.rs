@@ -37,17 +37,17 @@ const RETRY_AFTER: Duration = Duration::from_secs(3_600);
 /// The number of consecutive interruptions after which a drill is reported as failed. A single
 /// interruption is normal during a restart.
 const MAX_INTERRUPTIONS: u32 = 2;
-/// The timeout for the start of the broker, which reads the whole log. A broker's pod has the same
-/// timeout.
+/// The timeout for the start of the broker, which reads the whole log. It equals the time that a
+/// broker's pod is given to start.
 const START_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The timeout of one request. It is long because the drill's broker shares its CPU with a broker
 /// that serves clients.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The percentage of the file system that a drill leaves free. Below it, a kubelet evicts pods by
-/// default.
+/// The percentage of the file system that a drill leaves free. With less free space, a kubelet
+/// evicts pods by default.
 const FREE_PERCENT: u64 = 15;
-/// Name of the [`RestoreDrillHistory`] in the object store.
+/// The name of the note in the object store that holds the [`RestoreDrillHistory`].
 const NOTE: &str = "drill";
 /// The name of the drill's broker, and of its only user.
 const NAME: &str = "restore-drill";
@@ -192,8 +192,8 @@ impl RestoreDrillScheduler {
         );
     }
 
-    /// Runs drills forever. While there is no backup, or the object store does not respond, it
-    /// retries after `retry_delay`.
+    /// Runs drills forever. While there is no backup, or the object store does not respond, waits
+    /// for `retry_delay` before trying again.
     pub(super) async fn run(&self, url: &str, retry_delay: Duration) {
         let mut repository = ReloadingBackupRepository::new(url);
         let mut is_loaded = false;
@@ -228,6 +228,8 @@ impl RestoreDrillScheduler {
 
     /// Runs a drill if one is due. Returns the time until the next drill, or `None` if there is no
     /// backup to restore yet.
+    ///
+    /// A failed drill is recorded in the history. `Err` means that the history could not be saved.
     async fn drill_if_due(&self, from: &BackupRepository) -> Result<Option<Duration>, BackupError> {
         let mut history = self.history.lock().clone();
         let due_in = history.due_in(self.interval, now_ms());
@@ -240,7 +242,7 @@ impl RestoreDrillScheduler {
             match backup::log_manifest(from, &RestorePoint::Newest).await {
                 Ok(newest) if newest.log.is_empty() => return Ok(None),
                 Err(error) if error.is_absence() => return Ok(None),
-                // The drill reports other errors.
+                // On any other error, run the drill, which then fails and reports the error.
                 _ => {}
             }
         }
@@ -314,17 +316,21 @@ impl Drop for ScratchDirectory {
     }
 }
 
-/// Runs one drill, and returns a summary of its result.
+/// Runs one drill in a scratch directory under `directory`: restores the newest backup, starts a
+/// broker on it, and reads its queues. Returns a summary for the log, or the reason why the drill
+/// has failed.
 async fn drill(from: &BackupRepository, directory: &Path) -> Result<String> {
     let scratch = ScratchDirectory::create(directory)?;
     let newest = backup::log_manifest(from, &RestorePoint::Newest).await?;
     scratch.ensure_room(&newest)?;
 
+    // The backup of a dledger group is restored as the only member of a new group.
     let member_id = newest.dledger.then(|| names::member_id(0));
     let store = scratch.0.join("store");
     let restored =
         backup::restore(from, &store, RestorePoint::Newest, member_id.as_deref()).await?;
 
+    // The broker gets a name server of its own, so that no client of the real cluster finds it.
     let name_server = namesrv::NameServer::start(namesrv::NamesrvConfig {
         bind_address: Ipv4Addr::LOCALHOST.to_string(),
         listen_port: 0,
@@ -356,6 +362,8 @@ async fn drill(from: &BackupRepository, directory: &Path) -> Result<String> {
 }
 
 /// Starts a broker on the restored store, checks it, and stops it. Returns the number of messages.
+///
+/// `saved_end` is the end offset of the log in the backup.
 async fn check_store(
     store: &Path,
     member_id: Option<&str>,
@@ -380,7 +388,8 @@ struct DrillBroker {
 }
 
 impl DrillBroker {
-    /// Returns the configuration of the drill's broker, whose only user is `user`.
+    /// Returns the configuration of the drill's broker, whose only user is `user`. For a dledger
+    /// store, `member` is the broker's id as the only member of its group.
     fn config(
         store: &Path,
         member: Option<&str>,
@@ -401,6 +410,8 @@ impl DrillBroker {
             ("initAuthenticationUser", json!(user).to_string()),
         ];
 
+        // A dledger member needs a peer address even if it is alone, and credentials for requests
+        // between members. The listener only finds a free port, and is closed at once.
         if let Some(id) = member {
             let free_address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
             let account = json!({"accessKey": NAME, "secretKey": user[security::PASSWORD]});
@@ -422,6 +433,8 @@ impl DrillBroker {
             .into_iter()
             .map(|(key, value)| (environment_name(key), value));
 
+        // Run this program as `mqbroker`, configured only through its environment. `SUPERVISED`
+        // makes the broker exit if this process dies.
         let log = store.with_extension("log");
         let log_file =
             File::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
@@ -438,6 +451,7 @@ impl DrillBroker {
             .spawn()
             .context("cannot start a broker")?;
 
+        // The client signs its requests as the broker's only user.
         let client = RemotingClient::new(ClientConfig {
             credentials: Some(Arc::new(Credentials {
                 access_key: NAME.to_owned(),
@@ -489,6 +503,9 @@ impl DrillBroker {
 
     /// Checks that the broker has kept the whole log, and reads the first and the last message of
     /// each queue. Returns the number of messages.
+    ///
+    /// `saved_end` is the end offset of the log in the backup. The broker's recovery cuts off a
+    /// corrupted tail, so a shorter log means that the backup is damaged.
     async fn check(&mut self, saved_end: u64) -> Result<i64> {
         let (broker, recovered_end) = self.wait_ready().await?;
         ensure!(
@@ -502,19 +519,20 @@ impl DrillBroker {
 
         let mut message_count = 0;
         for (topic, config) in &topics {
-            for queue in 0..config.read_queue_nums {
-                let min = admin.min_offset(&broker, topic, queue).await?;
-                let max = admin.max_offset(&broker, topic, queue).await?;
-                message_count += max - min;
-                if min == max || !config.readable() {
+            for queue_id in 0..config.read_queue_nums {
+                let min_offset = admin.min_offset(&broker, topic, queue_id).await?;
+                let max_offset = admin.max_offset(&broker, topic, queue_id).await?;
+                message_count += max_offset - min_offset;
+                if min_offset == max_offset || !config.readable() {
                     continue;
                 }
 
-                for offset in [min, max - 1] {
-                    let (pulled_messages, _) = admin.pull(&broker, topic, queue, offset, 1).await?;
+                for offset in [min_offset, max_offset - 1] {
+                    let (pulled_messages, _) =
+                        admin.pull(&broker, topic, queue_id, offset, 1).await?;
                     ensure!(
                         !pulled_messages.is_empty(),
-                        "message {offset} of queue {queue} of {topic} cannot be read"
+                        "message {offset} of queue {queue_id} of {topic} cannot be read"
                     );
                 }
             }

@@ -229,10 +229,14 @@ async fn verify(args: &BackupVerifyArgs) -> Result<()> {
     Ok(())
 }
 
+/// Runs `backup restore`, and prints how to start a broker on the restored store.
 async fn restore(args: &BackupRestoreArgs) -> Result<()> {
     let repository = BackupRepository::open(&args.from)?.with_progress(draw_progress);
     let point = point(args.at, args.name.as_ref());
     let member = args.member.as_deref();
+
+    // The backup of a dledger group cannot be restored without a member id (`OfGroup`), so point
+    // the user to that option.
     let outcome = match backup::restore(&repository, &args.to, point, member).await {
         Err(error @ backup::BackupError::OfGroup { .. }) => {
             return Err(error).context("add --member n0 for the member n0 of a new group");
@@ -263,6 +267,8 @@ async fn restore(args: &BackupRestoreArgs) -> Result<()> {
     Ok(())
 }
 
+/// Runs `backup prune`: removes the name that `--name` gives from its backup, and then deletes the
+/// backups that `--keep` no longer requires.
 async fn prune(args: &BackupPruneArgs) -> Result<()> {
     let repository = BackupRepository::open(&args.from)?;
     let cutoff_ms = args.keep.map(before);
@@ -300,6 +306,8 @@ async fn prune(args: &BackupPruneArgs) -> Result<()> {
     Ok(())
 }
 
+/// Runs `backup create`: makes one backup, and then names it and prunes old ones if the options say
+/// so. With `--every`, runs the agent instead.
 async fn create(args: &BackupCreateArgs) -> Result<()> {
     if args.keep.is_some() {
         let effect = format!("this deletes the older backups in {}", args.to);
@@ -319,14 +327,20 @@ async fn create(args: &BackupCreateArgs) -> Result<()> {
     let repository = repository.with_progress(draw_progress);
     let mut source = BackupSourceStore::new(args.store.clone(), args.commit_log.clone());
     let outcome = source.back_up(&repository, now_ms()).await?;
-    report(&outcome, true);
+    let report_unchanged = true;
+    report(&outcome, report_unchanged);
 
     if let Some(name) = &args.name {
+        // A store that lags behind its backup has produced no new backup to name.
         ensure!(
             outcome.lagging_store_end_phy_offset.is_none(),
             "there is no backup {name}: the broker is still copying its log, or it is a new broker that uses the backup directory of another broker"
         );
-        source.name(&repository, name, "", None).await?;
+        let requester_id = "";
+        let keep_until = None; // The name never expires.
+        source
+            .name(&repository, name, requester_id, keep_until)
+            .await?;
     }
     if let Some(keep) = args.keep {
         source.prune(&repository, before(keep), now_ms()).await?;
@@ -368,7 +382,8 @@ impl BackupListEntry {
     }
 }
 
-/// Prints the outcome of a backup. If nothing was uploaded, prints a line only if `report_unchanged` is set.
+/// Prints the outcome of a backup. If nothing was uploaded, prints a line only if
+/// `report_unchanged` is set.
 fn report(outcome: &BackupCreateOutcome, report_unchanged: bool) {
     if let Some(lost_range) = &outcome.expired_unsaved_phy_offsets {
         eprintln!(
@@ -403,6 +418,7 @@ fn size(bytes: u64) -> String {
 fn draw_progress(done_bytes: u64, total_bytes: u64) {
     let mut stderr = std::io::stderr();
     if total_bytes > 0 && stderr.is_terminal() {
+        // Except on the first call, move the cursor up and erase the previous bar.
         let erase = if done_bytes == 0 { "" } else { "\x1b[A\x1b[2K" };
         let _ = writeln!(stderr, "{erase}{}", progress_bar(done_bytes, total_bytes));
     }

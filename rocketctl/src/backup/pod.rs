@@ -1,7 +1,8 @@
 //! `backup restore-pod`: the operator runs it in each broker's pod before the broker starts.
 //!
-//! Invariant: a broker starts empty only on evidence, that is, after a response from the object
-//! store or from another member. If either does not respond, the broker does not start.
+//! Invariant: a broker starts with an empty store only after a response from the object store or
+//! from another member has shown that this is right. If a needed response is missing, the broker
+//! does not start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -25,8 +26,8 @@ use crate::output::time;
 /// the cluster's status shows the reason, and Kubernetes restarts it.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The extension of the file that records the time of the restore. The file is named after the
-/// store.
+/// The extension of the file that records the time of the restore. The file lies beside the store
+/// directory, and has the same name.
 const RESTORED_EXTENSION: &str = "restored";
 
 #[derive(Args, Debug)]
@@ -68,9 +69,10 @@ pub(crate) struct RestorePodFromBackupArgs {
 }
 
 impl RestorePodFromBackupArgs {
-    /// Reads the comma-separated numbers in the file `key` of the operator's ConfigMap. Returns an
-    /// empty list if the file does not exist.
-    fn numbers(&self, key: &str) -> Result<Vec<i32>> {
+    /// Reads the comma-separated numbers in the file `key` of the operator's ConfigMap, which is
+    /// mounted in the directory of the `--unless` file. Returns an empty list if the file does not
+    /// exist.
+    fn read_numbers(&self, key: &str) -> Result<Vec<i32>> {
         let path = self
             .unless
             .as_ref()
@@ -86,9 +88,10 @@ impl RestorePodFromBackupArgs {
     }
 
     /// Asks each other member of a group once whether it has data, and combines the responses.
-    async fn other_members(&self, namespace: &str, group: i32) -> Result<PeerData> {
-        let group_numbers = self.numbers(GROUPS_KEY)?;
-        let member_counts = self.numbers(MEMBERS_KEY)?;
+    async fn query_peer_data(&self, namespace: &str, group: i32) -> Result<PeerData> {
+        // The two lists are parallel: the numbers of the groups, and how many members each has.
+        let group_numbers = self.read_numbers(GROUPS_KEY)?;
+        let member_counts = self.read_numbers(MEMBERS_KEY)?;
         let (_, member_count) = group_numbers
             .into_iter()
             .zip(member_counts)
@@ -113,6 +116,7 @@ impl RestorePodFromBackupArgs {
                 }
             });
 
+        // One member with data decides. Failing that, one unknown member makes the result unknown.
         let responses = join_all(requests).await;
         Ok(responses.into_iter().max().unwrap_or(PeerData::Absent))
     }
@@ -143,6 +147,7 @@ pub(super) async fn restore(args: &RestorePodFromBackupArgs) -> Result<()> {
         return Ok(());
     }
 
+    // The operator creates the `--unless` file once the cluster has started.
     let has_cluster_started = args.unless.as_ref().is_some_and(|file| file.exists());
     if has_cluster_started && args.when_empty.is_none() {
         say!("the cluster has already started, so nothing is restored");
@@ -162,7 +167,8 @@ pub(super) async fn restore(args: &RestorePodFromBackupArgs) -> Result<()> {
         return Ok(());
     };
 
-    // Record the time first, so that every restored store has this record.
+    // Record the time before restoring, so that a crash cannot leave a restored store without this
+    // record.
     let time_file = args.to.with_extension(RESTORED_EXTENSION);
     crate::state::replace(&time_file, now_ms().to_string().as_bytes())
         .with_context(|| format!("cannot write {}", time_file.display()))?;
@@ -177,8 +183,11 @@ pub(super) async fn restore(args: &RestorePodFromBackupArgs) -> Result<()> {
     Ok(())
 }
 
-/// Returns the backup to restore, once all other members have confirmed that they have no data.
-/// Returns `None`, after printing the reason, if nothing should be restored.
+/// Returns the backup to restore. With `--when-empty`, first waits until all other members have
+/// confirmed that they have no data, and fails if that takes longer than [`MEMBERS_TIMEOUT`].
+///
+/// Returns `None`, after printing the reason, if nothing should be restored: another member has
+/// data, or the group has no backup.
 async fn wait_for_backup(
     args: &RestorePodFromBackupArgs,
     group: i32,
@@ -190,7 +199,7 @@ async fn wait_for_backup(
     loop {
         // Ask the members first, so that a group with data does not depend on the object store.
         let peer_data = match &args.when_empty {
-            Some(namespace) => args.other_members(namespace, group).await?,
+            Some(namespace) => args.query_peer_data(namespace, group).await?,
             None => PeerData::Absent,
         };
         if let PeerData::Present(pod) = &peer_data {
@@ -198,6 +207,7 @@ async fn wait_for_backup(
             return Ok(None);
         }
 
+        // Choose the backup only once. If there is none, the other members no longer matter.
         if chosen_backup.is_none() {
             chosen_backup = choose_backup(args, group, point, has_cluster_started).await?;
         }
@@ -209,7 +219,8 @@ async fn wait_for_backup(
             return Ok(None);
         }
 
-        // A member that does not respond may have newer messages than the backup.
+        // If all members have confirmed that they are empty, restore. Otherwise ask again, because
+        // a member that does not respond may have newer messages than the backup.
         let PeerData::Unknown(why) = peer_data else {
             return Ok(chosen_backup);
         };
@@ -220,17 +231,20 @@ async fn wait_for_backup(
     }
 }
 
-/// Returns the backup of a group, if it has one.
+/// Returns the most complete backup among the members of a group, or `None` if the group has none.
 ///
-/// Until the cluster has started, this fails unless the backups of all groups can be restored and
-/// the cluster has a group for each of them. Otherwise the user would have to delete the data that
-/// some groups have already restored, or would miss messages without noticing.
+/// Until the cluster has started, this also checks the other groups. It fails if a group of the new
+/// cluster cannot be restored, because the user would then have to delete the data that other
+/// groups have already restored. It also fails if the new cluster lacks a group that has messages
+/// in its backup, because those messages would be missing unnoticed.
 async fn choose_backup(
     args: &RestorePodFromBackupArgs,
     group: i32,
     point: &RestorePoint,
     has_cluster_started: bool,
 ) -> Result<Option<BackupRepository>> {
+    // Having no backups at all is normal for a cluster that restores from its own (`--when-empty`).
+    // Otherwise it is a mistake in the options.
     let directories = BackupRepository::open(&args.from)?.subdirectories().await?;
     let backups_by_group = match group_backups(&directories, &args.cluster) {
         Ok(backups) => backups,
@@ -249,6 +263,7 @@ async fn choose_backup(
         }
     };
 
+    // A cluster's own backups may be of empty stores, which are not worth restoring.
     let best_backup_of = async |group: i32| {
         let members = backups_by_group.get(&group).cloned().unwrap_or_default();
         match args.when_empty {
@@ -258,15 +273,19 @@ async fn choose_backup(
     };
     let group_backup = best_backup_of(group).await?;
 
-    let cluster_groups = args.numbers(GROUPS_KEY)?;
+    // The checks below apply only before the first start, and need the operator's list of groups.
+    let cluster_groups = args.read_numbers(GROUPS_KEY)?;
     if has_cluster_started || cluster_groups.is_empty() {
         return Ok(group_backup);
     }
 
     // Every other group of the new cluster must be restorable too.
-    for &other in cluster_groups.iter().filter(|other| **other != group) {
-        best_backup_of(other).await.with_context(|| {
-            format!("no group is started, because broker group {other} cannot be restored; if it was added to the old cluster later, leave it out of broker.groups or broker.pools")
+    for &other_group in cluster_groups
+        .iter()
+        .filter(|other_group| **other_group != group)
+    {
+        best_backup_of(other_group).await.with_context(|| {
+            format!("no group is started, because broker group {other_group} cannot be restored; if it was added to the old cluster later, leave it out of broker.groups or broker.pools")
         })?;
     }
 
@@ -275,12 +294,12 @@ async fn choose_backup(
         .iter()
         .rev()
         .filter(|(number, _)| !cluster_groups.contains(number));
-    for (surplus, members) in surplus_groups {
+    for (surplus_group, members) in surplus_groups {
         ensure!(
             backup_with_log(members.clone(), point).await?.is_none(),
-            "no group is started, because the backups have broker group {surplus}, and this cluster does not: add it with broker.groups or broker.pools. If that group was removed on purpose, you can instead move {}/{}-* away",
+            "no group is started, because the backups have broker group {surplus_group}, and this cluster does not: add it with broker.groups or broker.pools. If that group was removed on purpose, you can instead move {}/{}-* away",
             args.from,
-            names::broker_group(&args.cluster, *surplus)
+            names::broker_group(&args.cluster, *surplus_group)
         );
     }
 
@@ -356,7 +375,7 @@ struct NoBackupsForClusterError {
 }
 
 /// Groups the backup directories of `cluster` by broker group. The directories are named after
-/// pods.
+/// pods. If `cluster` has none, the error lists the clusters that do.
 fn group_backups<T: Clone>(
     directories: &BTreeMap<String, T>,
     cluster: &str,
@@ -368,6 +387,8 @@ fn group_backups<T: Clone>(
         let Some((group, ordinal)) = parse_pod_name(pod) else {
             continue;
         };
+
+        // A pod's name is the name of its cluster, followed by a suffix for its group and ordinal.
         let suffix = names::broker_pod("", group, ordinal);
         let Some(owner) = pod.strip_suffix(&suffix) else {
             continue;

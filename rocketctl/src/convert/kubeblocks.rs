@@ -7,15 +7,17 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value, json};
 
 use super::{
-    ConvertedCluster, LegacyCluster, MasterElectionBackend, add, name_of, number, pod_settings,
-    storage,
+    ConvertedCluster, LegacyCluster, MasterElectionBackend, integer_or_zero, name_of, pod_settings,
+    set_field, storage,
 };
 
+/// The annotation that holds additional environment variables, as a JSON object.
 const EXTRA_ENV: &str = "kubeblocks.io/extra-env";
 /// The keys that the addon writes into every broker's file, where they differ from our defaults.
 const ADDON_KEYS: &str =
     "flushDiskType=SYNC_FLUSH\nautoCreateTopicEnable=false\nmaxMessageSize=5242880\n";
 
+/// Converts each KubeBlocks `Cluster` among `objects` that runs RocketMQ.
 pub(super) fn convert(objects: &[Value]) -> impl Iterator<Item = ConvertedCluster> {
     objects.iter().filter_map(|object| {
         let version = object["apiVersion"].as_str()?;
@@ -23,6 +25,8 @@ pub(super) fn convert(objects: &[Value]) -> impl Iterator<Item = ConvertedCluste
             return None;
         }
 
+        // A sharding runs brokers if the cluster or the sharding's template refers to a RocketMQ
+        // definition. The fields have different names in `v1` and `v1alpha1`.
         let spec = &object["spec"];
         let is_rocketmq = |name: &Value| {
             name.as_str()
@@ -55,8 +59,9 @@ fn extra_env(cluster: &Value) -> serde_json::Result<Value> {
     annotation.map_or(Ok(Value::Null), serde_json::from_str)
 }
 
-/// Whether a feature switch of the addon is on. The addon's Helm chart writes switches both into an
-/// annotation (`extra`) and into the template's `env`.
+/// Whether the addon's feature switch `name` is on. The addon's Helm chart writes switches both
+/// into the [`EXTRA_ENV`] annotation (`extra`) and into the template's `env`, which takes
+/// precedence.
 fn is_on(extra: &Value, template: &Value, name: &str) -> bool {
     let variable = items(&template["env"]).find(|variable| variable["name"] == name);
     let value = variable.map_or(&extra[name], |variable| &variable["value"]);
@@ -78,15 +83,20 @@ fn rendered_files<'a>(cluster: &Value, objects: &'a [Value]) -> Vec<&'a str> {
         .collect()
 }
 
+/// Converts one KubeBlocks `Cluster`. `sharding` describes its brokers, and `objects` are searched
+/// for the ConfigMaps with their `broker.conf` files.
 fn convert_cluster(cluster: &Value, sharding: &Value, objects: &[Value]) -> ConvertedCluster {
     let template = &sharding["template"];
-    let files = rendered_files(cluster, objects);
+    let broker_confs = rendered_files(cluster, objects);
+
+    // Take the settings from the first shard's file, or from the addon's defaults if there is no
+    // file.
     let mut old = LegacyCluster {
         name: name_of(cluster).to_owned(),
-        broker_group_count: number(&sharding["shards"]).max(1),
-        slaves_per_broker_group: (number(&template["replicas"]) - 1).max(0),
+        broker_group_count: integer_or_zero(&sharding["shards"]).max(1),
+        slaves_per_broker_group: (integer_or_zero(&template["replicas"]) - 1).max(0),
         is_sync_replication: Some(false),
-        broker_confs: vec![files.first().copied().unwrap_or(ADDON_KEYS)],
+        broker_confs: vec![broker_confs.first().copied().unwrap_or(ADDON_KEYS)],
         ..LegacyCluster::default()
     };
 
@@ -100,16 +110,18 @@ fn convert_cluster(cluster: &Value, sharding: &Value, objects: &[Value]) -> Conv
         old.election = MasterElectionBackend::DLedger;
     }
 
-    let mut new = old.spec();
+    let mut new_spec = old.build_spec();
     // The object may have to be renamed, but clients know the cluster by its original name.
-    new.insert("clusterName".to_owned(), name_of(cluster).into());
-    super::remove_name_keys(&mut new);
-    let names: BTreeSet<String> = files
+    new_spec.insert("clusterName".to_owned(), name_of(cluster).into());
+    super::remove_name_keys(&mut new_spec);
+
+    // The broker names can be kept only if the file of every shard is available.
+    let broker_names: BTreeSet<String> = broker_confs
         .iter()
         .filter_map(|file| super::find_property(&[*file], "brokerName"))
         .collect();
-    if i64::try_from(names.len()) == Ok(old.broker_group_count) {
-        add(&mut new, "broker", "names", Some(json!(names)));
+    if i64::try_from(broker_names.len()) == Ok(old.broker_group_count) {
+        set_field(&mut new_spec, "broker", "names", Some(json!(broker_names)));
     } else {
         old.warnings.push("the ConfigMaps of some shards are not in the files, so the brokers get new names and changed settings may be missing; add the ConfigMaps with another -f".to_owned());
     }
@@ -118,8 +130,8 @@ fn convert_cluster(cluster: &Value, sharding: &Value, objects: &[Value]) -> Conv
         old.warnings.push("ENABLE_ACL: the new cluster is open to everyone until you set spec.security.authentication and create a RocketUser for each account".to_owned());
     }
 
-    add_component(&mut new, "broker", cluster, template);
-    add_other_components(&mut new, cluster, &mut old.warnings);
+    add_component(&mut new_spec, "broker", cluster, template);
+    add_other_components(&mut new_spec, cluster, &mut old.warnings);
 
     for field in ["services", "backup"]
         .into_iter()
@@ -130,7 +142,7 @@ fn convert_cluster(cluster: &Value, sharding: &Value, objects: &[Value]) -> Conv
         ));
     }
 
-    old.converted(new)
+    old.into_converted(new_spec)
 }
 
 /// Converts the components other than the brokers: name servers, dashboard and exporter.
@@ -145,7 +157,7 @@ fn add_other_components(
 
         if kind.contains("namesrv") {
             let replicas = component["replicas"].clone();
-            add(spec, "nameServer", "replicas", Some(replicas));
+            set_field(spec, "nameServer", "replicas", Some(replicas));
             add_component(spec, "nameServer", cluster, component);
         } else if kind.contains("dashboard") {
             spec.insert("console".to_owned(), json!({}));
@@ -163,15 +175,15 @@ fn add_other_components(
 fn add_component(spec: &mut Map<String, Value>, part: &str, cluster: &Value, component: &Value) {
     let mut pod = pod_settings(&cluster["spec"]["schedulingPolicy"]);
     pod.extend(pod_settings(&component["schedulingPolicy"]));
-    add(spec, part, "pod", Some(pod.into()));
-    add(
+    set_field(spec, part, "pod", Some(pod.into()));
+    set_field(
         spec,
         part,
         "resources",
         Some(component["resources"].clone()),
     );
     let data = items(&component["volumeClaimTemplates"]).find(|claim| claim["name"] == "data");
-    add(spec, part, "storage", data.and_then(storage));
+    set_field(spec, part, "storage", data.and_then(storage));
 }
 
 #[cfg(test)]
@@ -229,7 +241,7 @@ mod tests {
             "{warnings:?}"
         );
 
-        let other = crate::manifest::objects(&CLUSTER.replace("rocketmq", "redis")).unwrap();
+        let other = crate::manifest::parse_objects(&CLUSTER.replace("rocketmq", "redis")).unwrap();
         assert_eq!(convert(&other).count(), 0);
     }
 

@@ -81,6 +81,7 @@ fn save_pod_logs(kubectl: &Kubectl, directory: &Path, selector: &str) -> Result<
         let arguments = ["logs", "--all-containers", "--timestamps", LINES, pod];
         save_output(kubectl, directory, &format!("{name}.log"), &arguments)?;
 
+        // This fails if the pod has never restarted, and then no file is written.
         let previous_arguments = [&arguments[..], &["--previous"]].concat();
         if let Ok(text) = kubectl.run(&previous_arguments) {
             write(directory, &format!("{name}.previous.log"), &text)?;
@@ -139,7 +140,8 @@ fn mask(value: &mut Value) {
         }
         Value::Array(items) => items.iter_mut().for_each(mask),
         Value::String(text) => {
-            // Annotations may contain a copy of a spec as JSON.
+            // A string may be a copy of a spec as JSON, as in an annotation; mask it like any other
+            // object. Treat all other strings as text that may have `name=value` lines.
             *text = match serde_json::from_str(text) {
                 Ok(mut copy @ Value::Object(_)) => {
                     mask(&mut copy);

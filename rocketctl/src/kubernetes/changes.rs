@@ -16,15 +16,18 @@ use serde_json::{Value, from_value};
 
 use crate::manifest;
 
-/// Prints the changes that applying `file` would cause. `expected_name` is the cluster named on the
-/// command line, if any, and `get` runs `kubectl get`.
+/// Prints the changes that applying `file` would cause.
+///
+/// `expected_name` is the cluster named on the command line, if any. `get` runs `kubectl get` with
+/// the given arguments, and returns `None` if kubectl finds nothing.
 pub(super) fn show(
     file: &Path,
     expected_name: Option<&str>,
     get: impl Fn(&[&str]) -> Result<Option<Value>>,
 ) -> Result<()> {
     let text = manifest::read(file)?;
-    // This first check only finds the cluster's name, so it skips the transition rules.
+    // The transition rules need the existing cluster, whose name is in the file. So check the file
+    // without these rules first, and again once the cluster has been fetched.
     let file_manifest = manifest::check(file, &text, None)?;
     let name = file_manifest.cluster.name.as_str();
     ensure!(
@@ -43,13 +46,13 @@ pub(super) fn show(
     };
     let new_resource = manifest::check(file, &text, Some(&old_resource))?.resource;
 
-    let items = |arguments: &[&str]| -> Result<Value> {
+    let get_items = |arguments: &[&str]| -> Result<Value> {
         let list = get(arguments)?.context("kubectl did not print a list")?;
         Ok(list["items"].clone())
     };
     let selector = format!("{LABEL_CLUSTER}={name}");
-    let sets: Vec<StatefulSet> = from_value(items(&["statefulsets", "-l", &selector])?)?;
-    let topics: Vec<RocketTopic> = from_value(items(&["rockettopics"])?)?;
+    let sets: Vec<StatefulSet> = from_value(get_items(&["statefulsets", "-l", &selector])?)?;
+    let topics: Vec<RocketTopic> = from_value(get_items(&["rockettopics"])?)?;
     let old: RocketCluster = from_value(old_resource)?;
     let new: RocketCluster = from_value(new_resource)?;
 
@@ -61,6 +64,8 @@ pub(super) fn show(
         say!("{change}");
     }
 
+    // The comparison covers only the two specs, so point out if the old spec may not be fully
+    // rolled out yet.
     let mut conditions = old.status.iter().flat_map(|status| &status.conditions);
     if old.spec.paused || conditions.any(|c| c.type_ == PROGRESSING && c.status == "True") {
         say!("an earlier change may still restart pods: see `kubectl rocket plan {name}`");
@@ -79,7 +84,9 @@ pub(super) fn operator_defaults(cluster: &RocketCluster, sets: &[StatefulSet]) -
         defaults.tag = version;
     }
 
-    let repository = || {
+    // The repository is the part of a pod's image before the last `/`. It reveals the operator's
+    // default only if the spec does not set a repository.
+    let image_repository = || {
         let pod = sets.first()?.spec.as_ref()?.template.spec.as_ref()?;
         Some(pod.containers.first()?.image.as_ref()?.rsplit_once('/')?.0)
     };
@@ -88,8 +95,8 @@ pub(super) fn operator_defaults(cluster: &RocketCluster, sets: &[StatefulSet]) -
         .image
         .as_ref()
         .is_none_or(|image| image.repository.is_none());
-    if uses_default_repository && let Some(repository) = repository() {
-        repository.clone_into(&mut defaults.repository);
+    if uses_default_repository && let Some(image_repository) = image_repository() {
+        image_repository.clone_into(&mut defaults.repository);
     }
     defaults
 }
@@ -111,7 +118,7 @@ fn ordered_topics(cluster: &str, topics: &[RocketTopic]) -> BTreeMap<String, i32
 }
 
 /// Describes the effects of replacing the spec of `running` with that of `changed`, one line for
-/// each kind of effect.
+/// each kind of effect. The result is empty if nothing would change.
 fn compare(
     running: &RocketCluster,
     changed: RocketCluster,
@@ -158,6 +165,8 @@ fn compare(
         &effects.blocking_topics,
     );
 
+    // None of the effects above applies, but the generated Kubernetes objects may still differ. The
+    // operator does not update them while the cluster is paused.
     if lines.is_empty() && !new.paused && build(&old) != build(&new) {
         lines.push("change Services, labels or other objects, without a restart".to_owned());
     }
@@ -166,14 +175,14 @@ fn compare(
 
 /// Groups pods by their comma-separated list of reasons.
 fn group_by_reasons(pods: &BTreeMap<String, Vec<String>>) -> BTreeMap<String, Vec<String>> {
-    let mut lines: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut pods_by_reasons: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (pod, reasons) in pods {
-        lines
+        pods_by_reasons
             .entry(reasons.join(", "))
             .or_default()
             .push(pod.clone());
     }
-    lines
+    pods_by_reasons
 }
 
 #[cfg(test)]

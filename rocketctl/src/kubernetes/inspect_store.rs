@@ -1,4 +1,5 @@
-//! `kubectl rocket inspect-store`: runs `rocketctl store inspect` on the volume of a stopped broker.
+//! `kubectl rocket inspect-store`: runs `rocketctl store inspect` on the volume of a stopped
+//! broker.
 
 use std::time::{Duration, Instant};
 
@@ -19,8 +20,9 @@ use super::changes::operator_defaults;
 const TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Prints where a broker's commit log begins and ends. `pod_suffix` is the name of the broker's
-/// pod, or a suffix of that name.
+/// Prints where a broker's commit log begins and ends, by running a temporary pod that mounts the
+/// broker's volume. All brokers of the cluster must be stopped. `pod_suffix` is the name of the
+/// broker's pod, or a suffix of that name.
 pub(super) fn run(kubectl: &Kubectl, cluster: &RocketCluster, pod_suffix: &str) -> Result<()> {
     let name = cluster.metadata.name.as_deref().unwrap_or_default();
     let selector = format!("{LABEL_CLUSTER}={name},{LABEL_COMPONENT}=broker");
@@ -30,7 +32,7 @@ pub(super) fn run(kubectl: &Kubectl, cluster: &RocketCluster, pod_suffix: &str) 
         "{name} still has running brokers: run `kubectl rocket hibernate {name}`, and wait until its pods are gone"
     );
 
-    // The pods are gone, so find the broker by its volume claim.
+    // The pods are gone, so find the broker by its volume claim, whose name is `CLAIM-POD`.
     let claims = kubectl.run(&["get", "pvc", "-l", &selector, "-o", "name"])?;
     let prefix = format!("persistentvolumeclaim/{CLAIM}-");
     let pods = Vec::from_iter(claims.lines().filter_map(|line| line.strip_prefix(&prefix)));
@@ -41,6 +43,7 @@ pub(super) fn run(kubectl: &Kubectl, cluster: &RocketCluster, pod_suffix: &str) 
         )
     })?;
 
+    // Model the temporary pod on the broker's StatefulSet. A pod is called `SET-ORDINAL`.
     let (set_name, _ordinal) = broker.rsplit_once('-').unwrap_or_default();
     let set: StatefulSet = from_value(kubectl.json(&["get", "statefulset", set_name])?)?;
     let defaults = operator_defaults(cluster, std::slice::from_ref(&set));
@@ -87,19 +90,19 @@ fn wait_for_end(kubectl: &Kubectl, name: &str) -> Result<bool> {
     )
 }
 
-/// Builds the spec of the inspection pod. It has the broker's scheduling constraints, user and
-/// volume.
+/// Builds the spec of the pod that inspects the volume of the pod `broker`. The scheduling
+/// constraints, user and resources are copied from `template`, the broker's pod template.
 fn pod_spec(template: PodSpec, broker: &str, image: &str) -> PodSpec {
-    let server = template.containers.into_iter().next().unwrap_or_default();
+    let broker_container = template.containers.into_iter().next().unwrap_or_default();
     let args = ["store", "inspect", "--store", STORE_DIR];
     PodSpec {
         containers: vec![Container {
             name: "inspect".to_owned(),
             image: Some(image.to_owned()),
-            image_pull_policy: server.image_pull_policy,
+            image_pull_policy: broker_container.image_pull_policy,
             args: Some(args.map(str::to_owned).into()),
-            resources: server.resources,
-            security_context: server.security_context,
+            resources: broker_container.resources,
+            security_context: broker_container.security_context,
             volume_mounts: Some(vec![VolumeMount {
                 name: CLAIM.to_owned(),
                 mount_path: DATA_DIR.to_owned(),

@@ -183,6 +183,7 @@ pub(crate) fn parse(args: &[OsString]) -> Result<KubectlPluginCli, clap::Error> 
     KubectlPluginCli::try_parse_from(args)
 }
 
+/// Dispatches to the implementation of the plugin's command.
 pub(crate) fn run(cli: KubectlPluginCli) -> Result<()> {
     let kubectl = cli.kubectl;
     match cli.command {
@@ -200,8 +201,8 @@ pub(crate) fn run(cli: KubectlPluginCli) -> Result<()> {
         KubectlPluginCommand::Plan {
             target,
             file: Some(file),
-        } => changes::show(&file, target.cluster.as_deref(), |what| {
-            kubectl.json_opt(&[&["get"], what].concat())
+        } => changes::show(&file, target.cluster.as_deref(), |query| {
+            kubectl.json_opt(&[&["get"], query].concat())
         }),
         KubectlPluginCommand::WhatIf {
             target,
@@ -214,14 +215,14 @@ pub(crate) fn run(cli: KubectlPluginCli) -> Result<()> {
             pod,
         } => roll(&kubectl, &target, component.as_deref(), pod.as_deref()),
         KubectlPluginCommand::Pause(target) => {
-            kubectl.set(&target, json!({"paused": true}), "is paused")
+            kubectl.update_spec(&target, json!({"paused": true}), "is paused")
         }
         KubectlPluginCommand::Resume(target) => {
             let spec = json!({"paused": false, "hibernated": false});
-            kubectl.set(&target, spec, "is resumed")
+            kubectl.update_spec(&target, spec, "is resumed")
         }
         KubectlPluginCommand::Hibernate(target) => {
-            kubectl.set(&target, json!({"hibernated": true}), "is being hibernated")
+            kubectl.update_spec(&target, json!({"hibernated": true}), "is being hibernated")
         }
         KubectlPluginCommand::Drain { pod, target } => kubectl.fence(&target, &pod, true),
         KubectlPluginCommand::Undrain { pod, target } => kubectl.fence(&target, &pod, false),
@@ -265,7 +266,8 @@ pub(crate) fn run(cli: KubectlPluginCli) -> Result<()> {
     }
 }
 
-/// Annotates the selected pods so that the operator restarts them one at a time.
+/// Annotates pods so that the operator restarts them one at a time: the broker with `pod_suffix`,
+/// or else all pods of `component`, or else all pods except the console.
 fn roll(
     kubectl: &Kubectl,
     target: &TargetClusterArgs,
@@ -276,7 +278,7 @@ fn roll(
     let annotation = format!("{ANNOTATION_RESTART}=in-turn");
 
     if let Some(pod_suffix) = pod_suffix {
-        let pod = kubectl.pod(&name, pod_suffix)?;
+        let pod = kubectl.broker_pod_name(&name, pod_suffix)?;
         kubectl.run(&["annotate", "pod", &pod, &annotation, "--overwrite"])?;
     } else {
         let selector = match component {
@@ -309,7 +311,7 @@ fn rebuild(
     let name = kubectl.cluster_name(target)?;
     let is_name_server = pod_suffix.contains("namesrv-") && !pod_suffix.contains("broker-");
     let component = if is_name_server { "namesrv" } else { "broker" };
-    let pod = kubectl.pod_of(&name, component, pod_suffix)?;
+    let pod = kubectl.pod_name(&name, component, pod_suffix)?;
 
     let value = if accept_loss {
         REBUILD_ACCEPT_LOSS
@@ -335,7 +337,7 @@ fn show_logs(
 ) -> Result<()> {
     let name = kubectl.cluster_name(target)?;
     let pod = pod_suffix
-        .map(|suffix| kubectl.pod(&name, suffix))
+        .map(|suffix| kubectl.broker_pod_name(&name, suffix))
         .transpose()?;
     let selector = format!("{LABEL_CLUSTER}={name}");
     let tail_option = format!("--tail={tail}");
@@ -436,12 +438,12 @@ impl Kubectl {
     }
 
     /// Resolves the name of a broker's pod, or a suffix of it, to the full name.
-    fn pod(&self, cluster: &str, suffix: &str) -> Result<String> {
-        self.pod_of(cluster, "broker", suffix)
+    fn broker_pod_name(&self, cluster: &str, suffix: &str) -> Result<String> {
+        self.pod_name(cluster, "broker", suffix)
     }
 
     /// Resolves the name of a component's pod, or a suffix of it, to the full name.
-    fn pod_of(&self, cluster: &str, component: &str, suffix: &str) -> Result<String> {
+    fn pod_name(&self, cluster: &str, component: &str, suffix: &str) -> Result<String> {
         let selector = format!("{LABEL_CLUSTER}={cluster},{LABEL_COMPONENT}={component}");
         let list = self.json(&["get", "pods", "-l", &selector])?;
         let pods: Vec<&str> = list["items"]
@@ -460,7 +462,7 @@ impl Kubectl {
     }
 
     /// Merges `spec` into the cluster's spec, and prints the cluster's name followed by `outcome`.
-    fn set(&self, target: &TargetClusterArgs, spec: Value, outcome: &str) -> Result<()> {
+    fn update_spec(&self, target: &TargetClusterArgs, spec: Value, outcome: &str) -> Result<()> {
         let name = self.cluster_name(target)?;
         self.patch(&name, &json!({"spec": spec}))?;
         say!("{name} {outcome}");
@@ -474,31 +476,38 @@ impl Kubectl {
         Ok(())
     }
 
-    /// Adds a broker's pod to `spec.broker.fenced`, or removes it from that list.
-    fn fence(&self, target: &TargetClusterArgs, pod_suffix: &str, fenced: bool) -> Result<()> {
+    /// Adds a broker's pod to `spec.broker.fenced` if `should_fence` is set, and otherwise removes
+    /// it from that list. A fenced broker accepts no new messages.
+    fn fence(
+        &self,
+        target: &TargetClusterArgs,
+        pod_suffix: &str,
+        should_fence: bool,
+    ) -> Result<()> {
         let cluster = self.cluster(target)?;
         let name = cluster.metadata.name.clone().unwrap_or_default();
-        let mut pods = cluster.spec.broker.fenced.clone();
+        let mut fenced_pods = cluster.spec.broker.fenced.clone();
 
-        // Search the list first, because a fenced pod may not exist at the moment.
-        let fenced_names: Vec<&str> = pods.iter().map(String::as_str).collect();
+        // Look for the pod in the fenced list before asking Kubernetes, because a fenced pod may
+        // not exist at the moment.
+        let fenced_names: Vec<&str> = fenced_pods.iter().map(String::as_str).collect();
         let pod = match find(&fenced_names, pod_suffix) {
             Some(fenced_name) => fenced_name.to_owned(),
-            None => self.pod(&name, pod_suffix)?,
+            None => self.broker_pod_name(&name, pod_suffix)?,
         };
-        pods.retain(|other| *other != pod);
-        if fenced {
-            pods.push(pod.clone());
+        fenced_pods.retain(|other| *other != pod);
+        if should_fence {
+            fenced_pods.push(pod.clone());
         }
 
         // The resource version makes the patch fail if the list was changed concurrently.
         let patch = json!({
             "metadata": {"resourceVersion": cluster.metadata.resource_version},
-            "spec": {"broker": {"fenced": pods}},
+            "spec": {"broker": {"fenced": fenced_pods}},
         });
         self.patch(&name, &patch)?;
 
-        if fenced {
+        if should_fence {
             say!("{pod} takes no new messages until you run `kubectl rocket undrain {pod}`");
         } else {
             say!("{pod} takes new messages again");

@@ -26,6 +26,8 @@ pub(super) struct ForwardedPort {
 }
 
 impl ForwardedPort {
+    /// Starts `kubectl port-forward` from a free local port to `port` of the pod, and waits until
+    /// it listens.
     pub(super) fn open(kubectl: &Kubectl, pod: &str, port: i32) -> Result<Self> {
         let target = format!("pod/{pod}");
         let ports = format!(":{port}");
@@ -40,7 +42,8 @@ impl ForwardedPort {
             address: String::new(),
         };
 
-        // The first line announces the local address. Keep the pipe open afterwards, because
+        // The first line announces the local address, as in
+        // `Forwarding from 127.0.0.1:41234 -> 10911`. Only borrow the pipe, so that it stays open:
         // kubectl prints another line for each connection.
         let mut line = String::new();
         if let Some(output) = &mut forwarded.kubectl.stdout {
@@ -68,9 +71,16 @@ impl Drop for ForwardedPort {
     }
 }
 
-pub(super) fn run(kubectl: &Kubectl, name: &str, pod: &str, accept_loss: bool) -> Result<()> {
-    let pod = kubectl.pod(name, pod)?;
-    let config = client_config(kubectl, name, &pod)?;
+/// Makes the broker with `pod_suffix` the master of its group. The request goes to whoever elects
+/// the master: the controller in the name servers, or the group's DLedger leader.
+pub(super) fn run(
+    kubectl: &Kubectl,
+    cluster: &str,
+    pod_suffix: &str,
+    accept_loss: bool,
+) -> Result<()> {
+    let pod = kubectl.broker_pod_name(cluster, pod_suffix)?;
+    let config = client_config(kubectl, cluster, &pod)?;
     let broker = ForwardedPort::open(kubectl, &pod, BROKER_PORT)?;
 
     block_on(async {
@@ -81,17 +91,20 @@ pub(super) fn run(kubectl: &Kubectl, name: &str, pod: &str, accept_loss: bool) -
             ElectionStatus::Controller(status) => {
                 let group = &status.report.broker_name;
                 let id = status.report.id;
-                let name_server = forward_name_server(kubectl, name)?;
+                let name_server = forward_name_server(kubectl, cluster)?;
                 let admin = AdminClient::new(client, &name_server.address);
                 failover::elect(&admin, group, Some(id), accept_loss)
                     .await
                     .map(drop)
             }
             ElectionStatus::DLedger(status) => {
-                let position = names::group_of(&pod).zip(names::member_ordinal(&status.leader_id));
+                // Find the leader's pod: it is in the same group, and its member ID has its
+                // ordinal.
+                let leader_position =
+                    names::group_of(&pod).zip(names::member_ordinal(&status.leader_id));
                 let (group, ordinal) =
-                    position.with_context(|| failover::no_dledger_leader(&status.group))?;
-                let leader_pod = names::broker_pod(name, group, ordinal);
+                    leader_position.with_context(|| failover::no_dledger_leader(&status.group))?;
+                let leader_pod = names::broker_pod(cluster, group, ordinal);
                 let leader = ForwardedPort::open(kubectl, &leader_pod, BROKER_PORT)?;
 
                 let target_id = Some(status.self_id.as_str());
@@ -116,7 +129,7 @@ pub(super) fn client_config(kubectl: &Kubectl, cluster: &str, pod: &str) -> Resu
     let mut config = ClientConfig::default();
 
     if let Some(rotation) = password_rotation_of(&spec) {
-        let secret = names::internal_secret(cluster, rotation.with);
+        let secret = names::internal_secret(cluster, rotation.signs_with);
         let [access_key, secret_key] =
             read_secret(kubectl, &secret, [security::USERNAME, security::PASSWORD])?;
         let user = Credentials {

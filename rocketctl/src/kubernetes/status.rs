@@ -18,12 +18,12 @@ pub(super) fn show(clusters: &[RocketCluster]) {
     }
     let now = jiff::Timestamp::now();
     for cluster in clusters {
-        print(&text(cluster, now));
+        print(&status_text(cluster, now));
     }
 }
 
 pub(super) fn show_plan(cluster: &RocketCluster) {
-    print(&plan(cluster, jiff::Timestamp::now()));
+    print(&plan_text(cluster, jiff::Timestamp::now()));
 }
 
 fn condition<'a>(status: &'a RocketClusterStatus, kind: &str) -> Option<&'a Condition> {
@@ -46,7 +46,8 @@ fn unobserved_text(cluster: &RocketCluster) -> String {
     format!("{}: no operator has processed it yet\n", title(cluster))
 }
 
-fn text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
+/// Formats the output of `kubectl rocket status` for one cluster.
+fn status_text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
     let Some(status) = observed_status(cluster) else {
         return unobserved_text(cluster);
     };
@@ -65,8 +66,8 @@ fn text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
     out += &condition_lines(status);
     out += &address_lines(status);
     out += &broker_table(status);
-    out.extend(status.broker_groups.iter().filter_map(election));
-    out += &waits(status, now);
+    out.extend(status.broker_groups.iter().filter_map(election_line));
+    out += &wait_lines(status, now);
     out.push('\n');
     out
 }
@@ -141,7 +142,7 @@ fn broker_table(status: &RocketClusterStatus) -> String {
             role.to_owned(),
             broker.address.clone().unwrap_or_default(),
             in_sync.to_owned(),
-            state(broker).to_owned(),
+            broker_state(broker).to_owned(),
         ]);
     }
 
@@ -157,7 +158,7 @@ fn broker_table(status: &RocketClusterStatus) -> String {
 
 /// Describes the last election of a broker group in one line. Returns `None` if the group has had
 /// none.
-fn election(group: &BrokerGroupStatus) -> Option<String> {
+fn election_line(group: &BrokerGroupStatus) -> Option<String> {
     let epoch = group.epoch?;
     let last = group.last_election.as_ref()?;
     Some(format!(
@@ -169,7 +170,7 @@ fn election(group: &BrokerGroupStatus) -> Option<String> {
     ))
 }
 
-fn state(broker: &BrokerStatus) -> &'static str {
+fn broker_state(broker: &BrokerStatus) -> &'static str {
     match (broker.ready, broker.registered, broker.up_to_date) {
         (true, _, true) => "ready",
         (true, _, false) => "ready, to be restarted",
@@ -179,7 +180,7 @@ fn state(broker: &BrokerStatus) -> &'static str {
 }
 
 /// One line for each thing that the operator is waiting for, with the time spent waiting.
-fn waits(status: &RocketClusterStatus, now: jiff::Timestamp) -> String {
+fn wait_lines(status: &RocketClusterStatus, now: jiff::Timestamp) -> String {
     status
         .waiting
         .iter()
@@ -193,7 +194,7 @@ fn waits(status: &RocketClusterStatus, now: jiff::Timestamp) -> String {
 }
 
 /// Describes what the operator does next, and why it is waiting.
-fn plan(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
+fn plan_text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
     let Some(status) = observed_status(cluster) else {
         return unobserved_text(cluster);
     };
@@ -202,9 +203,8 @@ fn plan(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
     if status.observed_generation != cluster.metadata.generation {
         out += "The operator has not processed the last change yet.\n";
     }
-    let read_condition =
-        |kind: &str| condition(status, kind).map(|c| (c.status == "True", &c.message));
-    if let Some((_, message)) = read_condition(PROGRESSING) {
+    if let Some(progressing) = condition(status, PROGRESSING) {
+        let message = &progressing.message;
         out += &format!("now: {message}\n");
     }
 
@@ -215,8 +215,11 @@ fn plan(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
         .map(|broker| broker.pod.as_str())
         .collect();
     if !outdated_pods.is_empty() {
-        let total = status.desired_brokers.unwrap_or(0) - status.up_to_date_brokers.unwrap_or(0);
-        let unlisted = usize::try_from(total)
+        // The status lists only a limited number of brokers, so use its totals to count the
+        // outdated brokers that are not listed.
+        let outdated_count =
+            status.desired_brokers.unwrap_or(0) - status.up_to_date_brokers.unwrap_or(0);
+        let unlisted = usize::try_from(outdated_count)
             .unwrap_or(0)
             .saturating_sub(outdated_pods.len());
         let more = match unlisted {
@@ -229,9 +232,10 @@ fn plan(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
         );
     }
 
-    out += &waits(status, now);
+    out += &wait_lines(status, now);
     for (kind, title) in [(UPDATE_PENDING, "later"), (DEGRADED, "needs you")] {
-        if let Some((true, message)) = read_condition(kind) {
+        if let Some(active) = condition(status, kind).filter(|c| c.status == "True") {
+            let message = &active.message;
             out += &format!("{title}: {message}\n");
         }
     }
@@ -272,7 +276,7 @@ mod tests {
             "lastElection": {"reason": "MasterLost", "time": "2026-01-31T12:00:00Z", "elected": "b"},
         });
         assert_eq!(
-            election(&serde_json::from_value(group).unwrap()).unwrap(),
+            election_line(&serde_json::from_value(group).unwrap()).unwrap(),
             "  broker-0: epoch 3 since 2026-01-31T12:00:00Z (MasterLost), in sync: a, b\n"
         );
     }
@@ -283,15 +287,17 @@ mod tests {
         let now = jiff::Timestamp::UNIX_EPOCH;
         let status = cluster.status.as_mut().unwrap();
         (status.desired_brokers, status.up_to_date_brokers) = (Some(300), Some(100));
-        assert!(text(&cluster, now).contains("and 298 brokers that the status does not list"));
-        assert!(plan(&cluster, now).contains("demo-broker-0-0 and 199 more"));
+        assert!(
+            status_text(&cluster, now).contains("and 298 brokers that the status does not list")
+        );
+        assert!(plan_text(&cluster, now).contains("demo-broker-0-0 and 199 more"));
     }
 
     #[test]
     fn status_and_plan_are_formatted_as_text() {
         let now = "2026-01-01T00:02:00Z".parse().unwrap();
         assert_eq!(
-            text(&rolling(), now),
+            status_text(&rolling(), now),
             "shop/demo (2m-2s-async): not ready: a rolling restart goes on
   Progressing: restarting demo-broker-0-0 (its configuration has changed), 1 to go
   Available is True: all broker groups take messages
@@ -303,7 +309,7 @@ waits for 2 min: demo-broker-0-1 has not caught up
 "
         );
         assert_eq!(
-            plan(&rolling(), now),
+            plan_text(&rolling(), now),
             "now: restarting demo-broker-0-0 (its configuration has changed), 1 to go
 to be restarted or created: demo-broker-0-0
 waits for 2 min: demo-broker-0-1 has not caught up

@@ -30,6 +30,7 @@ struct ImpactReport {
     topics: Option<AffectedTopics>,
 }
 
+/// Prints what would happen to the cluster if the node or zone `lost` failed.
 pub(super) fn run(
     kubectl: &Kubectl,
     object: &RocketCluster,
@@ -45,7 +46,8 @@ pub(super) fn run(
     );
 
     let prediction = predict(&cluster, &status, lost);
-    // A misspelt name must not look like good news.
+    // A misspelt node or zone has no pods. Reject it, because it would look like a harmless
+    // failure.
     ensure!(
         !prediction.lost_pods.is_empty(),
         "the status of {} lists no pod in {lost}; its pods are in: {}",
@@ -86,6 +88,8 @@ fn read_topics(
     status: &RocketClusterStatus,
 ) -> Result<BTreeMap<String, BTreeMap<String, TopicSummary>>> {
     let mut topics = BTreeMap::new();
+
+    // The status lists the members of a group next to each other, under the same `brokerName`.
     for group in status.brokers.chunk_by(|a, b| a.name == b.name) {
         let broker = group
             .iter()
@@ -109,6 +113,8 @@ fn read_topics(
     Ok(topics)
 }
 
+/// Formats the report: the lost pods, the remaining name servers, a table of the broker groups
+/// and, if they are known, the affected topics.
 fn text(report: &ImpactReport, lost: &FailureDomain) -> String {
     let prediction = &report.prediction;
     let mut out = format!("{lost} has {}\n", prediction.lost_pods.join(", "));

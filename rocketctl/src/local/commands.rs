@@ -32,8 +32,8 @@ use crate::state::{
 
 /// How often the supervisor's state file is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// After this time, the output explains why a pod is still waiting. It is longer than a first
-/// election takes.
+/// Once a command has waited for this long, it prints why a pod is not ready yet. The delay is
+/// longer than a group's first election, so that a normal start prints no such lines.
 const EXPLAIN_WAIT_AFTER: Duration = Duration::from_secs(4);
 /// How long `down` waits for the cluster to stop.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -108,53 +108,62 @@ pub(crate) struct LogsArgs {
 }
 
 /// Starts the cluster that the files describe, or applies them to it if it is already running.
+///
+/// With `--detach`, this starts a background process that runs `up --supervise` on the stored
+/// manifest, and so calls this function a second time.
 pub(crate) fn up(root: &LocalClustersRootDir, args: &UpArgs) -> Result<()> {
     let files = ManifestFiles::read(&args.files)?;
     let has_cluster = files.has_cluster();
-    // A detached supervisor is started with a manifest that is already complete.
+    // Merge the files with what was applied before. The background process skips this, because its
+    // file is the stored manifest, which is already merged.
     let text = if args.supervise {
         files.text
     } else {
-        files.complete(root)?
+        files.merged_manifest(root)?
     };
-    let label = files.label.as_path();
+    let file_names = files.label.as_path();
 
     // Check the manifest on its own first, to find out which cluster it describes.
-    let preliminary = manifest::check(label, &text, None)?;
-    preliminary.check_owners(label)?;
+    let preliminary = manifest::check(file_names, &text, None)?;
+    preliminary.check_object_problems(file_names)?;
     let directory = root.cluster(&preliminary.cluster.namespace, &preliminary.cluster.name);
 
     // The transition rules also apply to a stopped cluster, because its data still exists.
     let old = manifest::last_applied(&directory.manifest())?;
     let old_resource = old.as_ref().map(|manifest| &manifest.resource);
-    let manifest = manifest::check(label, &text, old_resource).map_err(|refusal| {
+    let manifest = manifest::check(file_names, &text, old_resource).map_err(|error| {
         anyhow!(
-            "{refusal:#}\n{0} exists already. Delete it and its messages with `rocketctl down --delete-data {0}`, or give the new cluster another metadata.name",
+            "{error:#}\n{0} exists already. Delete it and its messages with `rocketctl down --delete-data {0}`, or give the new cluster another metadata.name",
             directory.title()
         )
     })?;
 
+    // The background process prints no warnings, because its parent has printed them.
     if !args.supervise {
-        // Files that only add objects did not cause the running cluster's existing warnings.
+        // Files without a RocketCluster only add objects, so do not repeat the warnings that the
+        // cluster already had.
         let old_warnings: &[String] = match &old {
             Some(old) if !has_cluster => &old.warnings,
             _ => &[],
         };
         for warning in &manifest.warnings {
             if !old_warnings.contains(warning) {
-                eprintln!("warning: {}: {warning}", label.display());
+                eprintln!("warning: {}: {warning}", file_names.display());
             }
         }
     }
 
-    // If the lock is taken, a supervisor is already running this cluster.
     std::fs::create_dir_all(&directory.path)
         .with_context(|| format!("cannot create the directory {}", directory.path.display()))?;
+
+    // If the lock is taken, a supervisor is already running this cluster, so hand the manifest to
+    // it.
     let Some(lock) = directory.lock()? else {
         warn_about_console_changes(args, &manifest, old.as_ref());
-        return update(&directory, args, label, &text, &manifest, old.as_ref());
+        return update(&directory, args, file_names, &text, &manifest, old.as_ref());
     };
 
+    // The cluster is new or stopped, so start it.
     if let Some(old) = &old {
         reject_group_removal(old, &manifest)?;
     }
@@ -162,11 +171,14 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &UpArgs) -> Result<()> {
     let console = open_console(args, &manifest)?;
 
     if args.detach {
-        // Release the port, because the background process binds it itself.
+        // Keep only the address and release the port, which the background process binds again.
         let console_address = console.map(|console| console.address());
-        // Report the user's mistakes here, before the program continues in the background.
+
+        // Report the user's mistakes while they still reach the terminal.
         prepare(root, &directory, &manifest, args.single_address)?;
         directory.replace("cluster.yaml", text.as_bytes())?;
+
+        // The background process takes the lock itself.
         drop(lock);
         return detach(root, &directory, args, console_address);
     }
@@ -222,8 +234,8 @@ fn open_console(args: &UpArgs, manifest: &ClusterManifest) -> Result<Option<Cons
     }
 }
 
-/// Supervises the cluster in this process until it is stopped. The console starts serving once the
-/// cluster is running.
+/// Supervises the cluster in this process until it is stopped, and prints the progress unless this
+/// is a background process (`--supervise`). The console starts serving once the cluster is running.
 fn run_supervisor(
     directory: &LocalClusterDir,
     args: &UpArgs,
@@ -249,7 +261,8 @@ fn run_supervisor(
     }))?;
 
     if !args.supervise {
-        // The wording must also fit if `down --delete-data` is what stopped the cluster.
+        // The wording must also be true if the cluster was stopped by `down --delete-data`, which
+        // is about to delete the data.
         say!(
             "{} is stopped; its data stays in {} until `rocketctl down --delete-data`",
             directory.title(),
@@ -265,11 +278,15 @@ fn show_console(console: ConsoleServer, name_servers: &[String]) -> Result<()> {
 }
 
 /// Applies a manifest to a running cluster: stores it, signals the supervisor and waits until the
-/// cluster is ready. If the manifest is unchanged, it only reports that.
+/// cluster is ready. If the manifest is unchanged and the cluster is ready, the supervisor is not
+/// signalled.
+///
+/// `new` is the parsed form of `text`, and `old` is the last applied manifest. `file_names` is used
+/// in messages.
 fn update(
     directory: &LocalClusterDir,
     args: &UpArgs,
-    label: &Path,
+    file_names: &Path,
     text: &str,
     new: &ClusterManifest,
     old: Option<&ClusterManifest>,
@@ -285,8 +302,12 @@ fn update(
     let addresses = directory
         .addresses()?
         .context("addresses.json is missing")?;
-    supervisor::check(directory, new, &addresses)
-        .with_context(|| format!("{} is refused, and nothing has changed", label.display()))?;
+    supervisor::check(directory, new, &addresses).with_context(|| {
+        format!(
+            "{} is refused, and nothing has changed",
+            file_names.display()
+        )
+    })?;
 
     let is_same = |old: &ClusterManifest| {
         old.resource == new.resource
@@ -294,16 +315,17 @@ fn update(
             && old.secrets == new.secrets
     };
     if old.is_some_and(is_same) && state.phase == LocalClusterPhase::Running {
-        // Store the text anyway, because objects may have moved into or out of the RocketCluster's
-        // files.
+        // The objects are the same, but store the text anyway. It also records whether each object
+        // was applied with the RocketCluster or separately, and that may have changed.
         directory.replace("cluster.yaml", text.as_bytes())?;
         say!(
             "{title} is running already, and there are no changes in {} (`rocketctl status`)",
-            label.display()
+            file_names.display()
         );
         return Ok(());
     }
 
+    // SIGUSR1 makes the supervisor reread the stored manifest.
     say!("{title} is running already; the changes are applied to it");
     directory.replace("cluster.yaml", text.as_bytes())?;
     signal(state.supervisor_pid, Signal::USR1).with_context(|| {
@@ -318,12 +340,13 @@ fn update(
     Ok(())
 }
 
-/// Prints one line for each topic, consumer group and user that is new or has changed.
+/// Prints one line for each topic, consumer group and user that is new or has changed. Users are
+/// left out if the cluster has no authentication, because they are not created then.
 fn print_applied_objects(new: &ClusterManifest, old: Option<&ClusterManifest>) {
-    let has_users = new.cluster.security.authentication.is_some();
+    let has_authentication = new.cluster.security.authentication.is_some();
     let new_objects = &new.metadata_objects;
     let old_objects = old.map(|old| &old.metadata_objects);
-    let users = if has_users {
+    let users = if has_authentication {
         &new_objects.users[..]
     } else {
         &[]
@@ -350,7 +373,9 @@ fn print_applied_objects(new: &ClusterManifest, old: Option<&ClusterManifest>) {
     }
 }
 
-/// Starts the supervisor as a background process, and waits until the cluster is ready.
+/// Starts the supervisor as a background process, which runs `up --supervise` on the stored
+/// manifest, and waits until the cluster is ready. `console` is the address on which that process
+/// serves the console, if any.
 fn detach(
     root: &LocalClustersRootDir,
     directory: &LocalClusterDir,
@@ -358,7 +383,7 @@ fn detach(
     console: Option<SocketAddr>,
 ) -> Result<()> {
     let log = directory.logs().join("supervisor.log");
-    let file = File::options()
+    let log_file = File::options()
         .create(true)
         .append(true)
         .open(&log)
@@ -385,9 +410,9 @@ fn detach(
     let _ = std::fs::remove_file(directory.path.join("state.json"));
     let child = command
         .stdin(Stdio::null())
-        .stdout(file.try_clone()?)
-        .stderr(file)
-        // Ctrl-C in this terminal must not stop the supervisor.
+        .stdout(log_file.try_clone()?)
+        .stderr(log_file)
+        // A separate process group keeps Ctrl-C in this terminal from stopping the supervisor.
         .process_group(0)
         .spawn()
         .context("cannot start the supervisor")?;
@@ -399,10 +424,12 @@ fn detach(
     Ok(())
 }
 
-/// Prints the progress from the state file until the cluster is ready.
+/// Prints the progress from the state file until the cluster is ready. Fails if the supervisor
+/// reports a problem or exits, or if the time limit expires.
 ///
-/// `supervisor` is the supervisor process, if this call started it. `previous_state` is the state
-/// before an update; only later revisions are considered. `timeout` is in seconds.
+/// After a start, `supervisor` is the new supervisor process. After an update, `previous_state` is
+/// the state before it, and only later revisions of the state are considered. `timeout` is in
+/// seconds.
 fn wait_until_ready(
     directory: &LocalClusterDir,
     mut supervisor: Option<Child>,
@@ -411,22 +438,22 @@ fn wait_until_ready(
 ) -> Result<()> {
     let limit = timeout.map_or(READY_TIMEOUT, Duration::from_secs);
     let mut waiting_for = None;
-    let mut started = Instant::now();
-    let (mut progress, revision) = match previous_state {
+    let mut step_started_at = Instant::now();
+    let (mut progress, first_revision) = match previous_state {
         Some(state) => (ProgressPrinter::after(state), state.revision + 1),
-        None => (ProgressPrinter::new(started, false), 1),
+        None => (ProgressPrinter::new(step_started_at, false), 1),
     };
     progress.detached = true;
 
-    let mut latest_revision = revision;
+    let mut latest_revision = first_revision;
     loop {
         let state = directory.state();
-        if let Some(state) = state.filter(|s| s.revision >= revision) {
-            // Changes to users and TLS take several steps, each of which restarts all servers. The
-            // time limit applies to each step.
+        if let Some(state) = state.filter(|s| s.revision >= first_revision) {
+            // Changes to users and TLS take several steps, each of which restarts all servers and
+            // has a new revision. The time limit applies to each step, so restart the clock.
             if state.revision > latest_revision {
                 latest_revision = state.revision;
-                started = Instant::now();
+                step_started_at = Instant::now();
             }
 
             if !state.problem.is_empty() {
@@ -437,10 +464,11 @@ fn wait_until_ready(
                 return Ok(());
             }
 
-            // Without --timeout, draining a broker group may take any amount of time.
+            // While consumers drain a broker group that is being removed, only an explicit
+            // --timeout applies. Without one, keep restarting the clock.
             match &state.scale_in {
-                Some(_) if timeout.is_none() => started = Instant::now(),
-                Some(reason) if started.elapsed() > limit => {
+                Some(_) if timeout.is_none() => step_started_at = Instant::now(),
+                Some(reason) if step_started_at.elapsed() > limit => {
                     bail!(
                         "{reason}. The removal continues in the background; apply the old file to keep the group"
                     )
@@ -450,6 +478,8 @@ fn wait_until_ready(
             waiting_for = state.waiting_for;
         }
 
+        // Stop waiting if the supervisor is gone. If it is not our child process, its lock shows
+        // whether it is running.
         if let Some(status) = supervisor
             .as_mut()
             .and_then(|c| c.try_wait().ok().flatten())
@@ -462,7 +492,7 @@ fn wait_until_ready(
         if supervisor.is_none() && !directory.is_running() {
             bail!("{} was stopped before it became ready", directory.title());
         }
-        if started.elapsed() > limit {
+        if step_started_at.elapsed() > limit {
             bail!(
                 "{} is not ready after {}{}; it keeps trying: see `rocketctl status` and `rocketctl logs`",
                 directory.title(),
@@ -485,6 +515,7 @@ fn signal(pid: u32, signal: Signal) -> Result<()> {
     Ok(kill_process(pid, signal)?)
 }
 
+/// Stops a local cluster and, with `--delete-data`, deletes its directory.
 pub(crate) fn down(root: &LocalClustersRootDir, args: &DownArgs) -> Result<()> {
     let running_clusters: Vec<_> = root
         .clusters()?
@@ -631,6 +662,8 @@ impl StatusReport {
     }
 }
 
+/// Prints the status of a running cluster: a headline, a table of its pods, the state of failover,
+/// and what the supervisor is waiting for.
 fn show_status(cluster: &StatusReport, state: &LocalClusterState) {
     say!(
         "{}: {} ({}/{} ready), name server {}, data in {}",
@@ -674,6 +707,7 @@ fn pod_row(pod: &LocalPodState, role: Option<&ReplicaRoleInfo>) -> [String; 9] {
         .and_then(|info| info.lag_bytes)
         .map(|bytes| format!("{bytes} B"));
 
+    // `started_ms` is 0 until the pod's first start.
     let age_ms = jiff::Timestamp::now()
         .as_millisecond()
         .saturating_sub(pod.started_ms);
@@ -700,7 +734,7 @@ fn pod_row(pod: &LocalPodState, role: Option<&ReplicaRoleInfo>) -> [String; 9] {
 struct ProgressPrinter {
     started: Instant,
     silent: bool,
-    /// The cluster runs in the background.
+    /// Whether the cluster runs in the background, which determines the hint on how to stop it.
     detached: bool,
     last_printed: BTreeMap<String, PrintedPodState>,
     last_summarized_revision: u64,
@@ -757,6 +791,7 @@ impl ProgressPrinter {
         progress
     }
 
+    /// Prints what has changed since the last call.
     fn show(&mut self, state: &LocalClusterState) {
         if self.silent {
             return;
@@ -778,6 +813,7 @@ impl ProgressPrinter {
             eprintln!("{}", state.problem);
         }
 
+        // Print the summary once for each revision that was applied successfully.
         if state.phase == LocalClusterPhase::Running
             && self.last_summarized_revision != state.revision
             && state.problem.is_empty()
@@ -790,10 +826,11 @@ impl ProgressPrinter {
         let _ = std::io::stdout().flush();
     }
 
-    /// Prints a line if the pod has become ready, has crashed or stopped, or has a new reason to wait.
+    /// Prints a line if the pod has become ready, has crashed or stopped, or has a new reason to
+    /// wait. Remembers the pod's state, so that each event is printed only once.
     fn show_pod(&mut self, pod: &LocalPodState, name_width: usize) {
         let printed = self.last_printed.entry(pod.name.clone()).or_default();
-        let line = |mark: &str, text: &str| {
+        let print_line = |mark: &str, text: &str| {
             tell!(
                 "  {mark} {:<name_width$}  {:<21}  {text}",
                 pod.name,
@@ -813,20 +850,22 @@ impl ProgressPrinter {
                 Some(ConfiguredBrokerRole::Slave) => "registered as slave",
                 Some(ConfiguredBrokerRole::Master | ConfiguredBrokerRole::Elected) => "registered",
             };
-            line(
+            print_line(
                 &coloured("✓", Colour::Green),
                 &format!("{event}{startup_time}"),
             );
         }
 
         if pod.phase == LocalPodPhase::BackOff && (is_new_phase || has_restarted) {
-            line(
+            print_line(
                 &coloured("✗", Colour::Red),
                 &format!("died: {}", pod.message),
             );
         }
+
+        // A pod that is already stopped when it is first seen needs no line.
         if pod.phase == LocalPodPhase::Stopped && is_new_phase && printed.phase.is_some() {
-            line(&coloured("✓", Colour::Green), "stopped");
+            print_line(&coloured("✓", Colour::Green), "stopped");
         }
 
         let is_waiting = matches!(
@@ -835,7 +874,7 @@ impl ProgressPrinter {
         );
         let has_new_reason = !pod.message.is_empty() && printed.message != pod.message;
         if is_waiting && has_new_reason && self.started.elapsed() > EXPLAIN_WAIT_AFTER {
-            line(&coloured("…", Colour::Yellow), &pod.message);
+            print_line(&coloured("…", Colour::Yellow), &pod.message);
             printed.message.clone_from(&pod.message);
         }
 
@@ -875,14 +914,15 @@ impl ProgressPrinter {
     }
 }
 
-/// How each kind of client connects, as indented lines.
+/// Returns indented lines that show how each kind of client connects to the cluster.
 fn client_settings(state: &LocalClusterState) -> String {
-    let list = state.name_servers.join(";");
-    let quoted = Vec::from_iter(state.name_servers.iter().map(|a| format!("\"{a}\""))).join(", ");
+    let name_servers = state.name_servers.join(";");
+    let quoted_name_servers =
+        Vec::from_iter(state.name_servers.iter().map(|a| format!("\"{a}\""))).join(", ");
     let mut lines = vec![
-        format!("  Java     producer.setNamesrvAddr(\"{list}\");"),
+        format!("  Java     producer.setNamesrvAddr(\"{name_servers}\");"),
         format!(
-            "  Go       producer.WithNsResolver(primitive.NewPassthroughResolver([]string{{{quoted}}}))"
+            "  Go       producer.WithNsResolver(primitive.NewPassthroughResolver([]string{{{quoted_name_servers}}}))"
         ),
     ];
 
@@ -898,18 +938,20 @@ fn client_settings(state: &LocalClusterState) -> String {
             format!("           Node: {{endpoints: \"{first}\"}}"),
         ]);
     }
-    lines.push(format!("  mqadmin  mqadmin clusterList -n '{list}'"));
+    lines.push(format!(
+        "  mqadmin  mqadmin clusterList -n '{name_servers}'"
+    ));
 
-    if let Some((user, password)) = state.access.initial_user() {
+    if let Some((user, password_file)) = state.access.initial_user() {
         lines.push(format!(
             "  sign in  as {user}, with the password in {}",
-            password.display()
+            password_file.display()
         ));
     }
-    if let Some(authority) = state.access.ca_path() {
+    if let Some(ca_file) = state.access.ca_path() {
         lines.push(format!(
             "  TLS      the servers' CA certificate is {}",
-            authority.display()
+            ca_file.display()
         ));
     }
 
@@ -917,6 +959,8 @@ fn client_settings(state: &LocalClusterState) -> String {
     lines.join("\n")
 }
 
+/// Prints the last lines of the selected logs and, with `--follow`, polls them for new lines
+/// forever. If there are several logs, each line begins with the name of its pod.
 pub(crate) fn logs(root: &LocalClustersRootDir, args: &LogsArgs) -> Result<()> {
     let directory = select(root.clusters()?, args.cluster.as_deref(), "known")?;
     let paths = log_paths(&directory, args.pod.as_deref())?;
@@ -980,7 +1024,8 @@ fn log_name(path: &Path) -> String {
 
 /// Prints the complete lines that were appended to a log since it was last read.
 fn print_new_lines(path: &Path, file: &mut File, prefix: &str) -> Result<()> {
-    // A file that is shorter than the read position means that the log was rotated.
+    // If the file at `path` is shorter than the read position, the log was rotated. Continue at the
+    // start of the new file.
     let position = file.stream_position()?;
     if std::fs::metadata(path).is_ok_and(|metadata| metadata.len() < position) {
         *file = File::open(path)?;
@@ -999,12 +1044,12 @@ fn print_new_lines(path: &Path, file: &mut File, prefix: &str) -> Result<()> {
     Ok(())
 }
 
-/// Returns the last lines of a file, reading at most 512 bytes for each. Leaves the file positioned
-/// at its end.
+/// Returns the last `lines` lines of a file, and leaves the file positioned at its end. It reads
+/// only 512 bytes per requested line, so it returns fewer lines if they are longer on average.
 fn tail(file: &mut File, lines: usize) -> Result<String> {
-    const LINE: u64 = 512;
+    const BYTES_PER_LINE: u64 = 512;
     let length = file.metadata()?.len();
-    let start = length.saturating_sub(LINE.saturating_mul(lines as u64));
+    let start = length.saturating_sub(BYTES_PER_LINE.saturating_mul(lines as u64));
     file.seek(SeekFrom::Start(start))?;
 
     let mut bytes = Vec::new();

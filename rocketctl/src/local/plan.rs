@@ -36,7 +36,7 @@ const LOCAL_DRAIN_MS: &str = "200";
 const MASTER: &str = "haMasterAddress";
 const NAME_SERVERS_VARIABLE: &str = "ROCKETMQ_NAMESRV_ADDR";
 /// The config key that makes a broker a member of a DLedger group.
-const ENABLE_ELECTION: &str = "enableDLegerCommitLog";
+const ENABLE_DLEDGER: &str = "enableDLegerCommitLog";
 const PEERS: &str = "dLegerPeers";
 
 /// The program that a pod runs.
@@ -98,8 +98,9 @@ impl LocalPodSpec {
         self.env.get(NAME_SERVERS_VARIABLE)
     }
 
-    /// Whether a process started with this spec can keep running as `other`. Dynamic keys and the
-    /// members of a DLedger group are changed at runtime, by requests.
+    /// Whether a process that was started with this spec can keep running when its spec becomes
+    /// `other`. The two may differ in dynamic keys and in the members of the DLedger group, because
+    /// requests change these at runtime, and in the init container, which has already run.
     pub(crate) fn needs_no_restart(&self, other: &Self) -> bool {
         self.static_part() == other.static_part()
     }
@@ -110,6 +111,8 @@ impl LocalPodSpec {
         pod.dledger_peers.clear();
         pod.restore_init_container = None;
         pod.env.remove(&environment_name(PEERS));
+
+        // In a config file, the dynamic keys come after the mark.
         for text in pod.files.values_mut() {
             *text = text
                 .lines()
@@ -129,6 +132,7 @@ pub(crate) struct LocalClusterPlan {
     pub(crate) name_servers: Vec<SocketAddr>,
 }
 
+/// A pod of a StatefulSet that has been assigned a local address.
 struct PlacedPod<'a> {
     name: String,
     labels: BTreeMap<String, String>,
@@ -148,6 +152,7 @@ pub(crate) fn plan(
 ) -> Result<LocalClusterPlan> {
     let all_pods = place_pods(objects, addresses)?;
 
+    // Collect the name servers' addresses first, because the brokers' specs may contain them.
     let mut name_servers = Vec::new();
     for pod in &all_pods {
         if pod.program == LocalPodProgramKind::NameServer {
@@ -201,6 +206,7 @@ fn place_pods<'a>(
             .and_then(|m| m.labels.clone())
             .unwrap_or_default();
 
+        // Name servers and brokers take their address slots from different ranges.
         let (program, first_slot) = match labels.get(LABEL_COMPONENT).map(String::as_str) {
             Some("namesrv") => (LocalPodProgramKind::NameServer, FIRST_NAME_SERVER),
             Some("broker") => (LocalPodProgramKind::Broker, FIRST_BROKER),
@@ -208,6 +214,8 @@ fn place_pods<'a>(
         };
 
         for ordinal in 0..spec.replicas.unwrap_or(1) {
+            // Name and label the pod as the StatefulSet controller would, because Services may
+            // select pods by these labels.
             let pod = format!("{name}-{ordinal}");
             let mut labels = labels.clone();
             labels.insert("statefulset.kubernetes.io/pod-name".to_owned(), pod.clone());
@@ -292,7 +300,7 @@ fn port_named(
 /// The role that a broker's config file gives it.
 fn configured_role(config: &Properties) -> ConfiguredBrokerRole {
     let is_on = |key| config.get(key) == Some("true");
-    if is_on(ENABLE_ELECTION) || is_on(ENABLE_CONTROLLER_MODE) {
+    if is_on(ENABLE_DLEDGER) || is_on(ENABLE_CONTROLLER_MODE) {
         ConfiguredBrokerRole::Elected
     } else if config.get("brokerRole") == Some("SLAVE") {
         ConfiguredBrokerRole::Slave
@@ -362,7 +370,11 @@ fn local_members(
     Ok(members)
 }
 
-/// Translates one Kubernetes pod into the spec of a local process.
+/// Translates one Kubernetes pod into the spec of a local process, with local paths, addresses and
+/// ports.
+///
+/// `all_pods` and `name_servers` are used to resolve references to other pods. `directory` is the
+/// cluster's data directory.
 fn make_pod(
     pod: &PlacedPod<'_>,
     all_pods: &[PlacedPod<'_>],
@@ -376,7 +388,8 @@ fn make_pod(
     let container = container(pod)?;
     let is_broker = pod.program == LocalPodProgramKind::Broker;
 
-    // Replace the paths in the container by local paths.
+    // Resolve the environment, and replace the container's paths in the arguments and files with
+    // local paths.
     let mut env = environment(pod, container.env.as_deref().unwrap_or_default(), secrets);
     let mounts = mounts(pod, spec, container, secrets, directory)?;
     let args: Vec<String> = container
@@ -396,11 +409,13 @@ fn make_pod(
     let config = config.as_ref();
 
     let slot = pod.loopback_address_index;
-    let http = port_named(container, probe_port(container), addresses, slot)?;
-    let remoting = port_named(container, "remoting", addresses, slot)?;
-    let grpc = port_named(container, "grpc", addresses, slot).ok();
+    let http_port = port_named(container, probe_port(container), addresses, slot)?;
+    let remoting_port = port_named(container, "remoting", addresses, slot)?;
+    let grpc_port = port_named(container, "grpc", addresses, slot).ok();
     add_local_env(&mut env, pod, directory);
 
+    // If each pod has its own address, the DLedger members keep their host names, which the hosts
+    // file resolves.
     let peers = config.and_then(|config| config.get(PEERS));
     let peers_context = || format!("{PEERS} of {}", pod.name);
     let mut dledger_peers = match peers {
@@ -411,8 +426,8 @@ fn make_pod(
     // When all pods share one address, each has its own ports. The hosts file cannot map a name to
     // a port, so all settings that refer to other pods are overridden with local addresses.
     if matches!(addresses.network, LoopbackNetwork::Shared { .. }) {
-        env.insert("ROCKETMQ_LISTEN_PORT".to_owned(), remoting.to_string());
-        env.insert("ROCKETMQ_HTTP_PORT".to_owned(), http.to_string());
+        env.insert("ROCKETMQ_LISTEN_PORT".to_owned(), remoting_port.to_string());
+        env.insert("ROCKETMQ_HTTP_PORT".to_owned(), http_port.to_string());
         override_controller_addresses(&mut env, config, all_pods, addresses)?;
 
         if is_broker {
@@ -431,7 +446,7 @@ fn make_pod(
     } else {
         None
     };
-    let containers = backup::HelperPlanner {
+    let helper_planner = backup::HelperPlanner {
         pod,
         all_pods,
         objects,
@@ -440,8 +455,8 @@ fn make_pod(
         directory,
     };
     Ok(LocalPodSpec {
-        restore_init_container: containers.plan(RESTORE)?,
-        backup_sidecar: containers.plan(BACKUP)?,
+        restore_init_container: helper_planner.plan(RESTORE)?,
+        backup_sidecar: helper_planner.plan(BACKUP)?,
         name: pod.name.clone(),
         program: pod.program,
         configured_role,
@@ -453,9 +468,9 @@ fn make_pod(
         files,
         directories,
         log: directory.join("logs").join(format!("{}.log", pod.name)),
-        address: SocketAddr::new(pod.ip, remoting),
-        health_probe_address: SocketAddr::new(pod.ip, http),
-        grpc: grpc.map(|port| SocketAddr::new(pod.ip, port)),
+        address: SocketAddr::new(pod.ip, remoting_port),
+        health_probe_address: SocketAddr::new(pod.ip, http_port),
+        grpc: grpc_port.map(|port| SocketAddr::new(pod.ip, port)),
         termination_grace: spec
             .termination_grace_period_seconds
             .and_then(|s| u64::try_from(s).ok())
@@ -467,8 +482,8 @@ fn make_pod(
     })
 }
 
-/// The files of the pod's ConfigMap volumes, by local path. Paths in their values are made local
-/// too.
+/// Returns the files of the pod's ConfigMap volumes, keyed by local path. In their contents, paths
+/// inside the container's `mounts` are replaced with local paths.
 fn config_map_files(
     pod: &PlacedPod<'_>,
     spec: &PodSpec,
@@ -496,7 +511,8 @@ fn config_map_files(
         };
 
         for (key, text) in config_map.data.iter().flatten() {
-            // A group's ConfigMap has one file for each member, and a pod needs only its own.
+            // A group's ConfigMap has one file for each member, and a pod needs only its own. A pod
+            // that has no file of its own gets all files.
             if objects.config_of(&pod.name).is_none() || *key == format!("{}.conf", pod.name) {
                 let path = pod_directory.join(&volume.name).join(key);
                 files.insert(path, map_values(text, mounts));
@@ -580,8 +596,9 @@ fn override_broker_addresses(
 ) -> Result<()> {
     let value_of = |key: &str| config.and_then(|config| config.get(key));
 
-    // The first entry of `namesrvAddr` stands for this cluster's name servers. Any further entries
-    // belong to a cluster that is being migrated into this one.
+    // The first entry of `namesrvAddr` stands for this cluster's name servers, so replace it with
+    // their local addresses. Keep any further entries, which belong to a cluster that is being
+    // migrated into this one.
     let external = value_of("namesrvAddr")
         .unwrap_or_default()
         .split(';')
@@ -635,6 +652,8 @@ fn environment(
             continue;
         }
 
+        // Any other variable refers to a field of the pod, or has a literal value that may use
+        // earlier variables.
         let field = variable
             .value_from
             .as_ref()
@@ -683,8 +702,11 @@ fn expand(text: &str, env: &BTreeMap<String, String>) -> String {
     out
 }
 
-/// Maps each mount path of the container to a local directory. `directory` is the cluster's data
+/// Maps each mount path of the container to a local directory below `directory`, the cluster's data
 /// directory.
+///
+/// Volume claims, ConfigMaps, `emptyDir` volumes and TLS Secrets are supported. Any other volume is
+/// an error.
 fn mounts(
     pod: &PlacedPod<'_>,
     spec: &PodSpec,
@@ -704,14 +726,15 @@ fn mounts(
     for mount in container.volume_mounts.iter().flatten() {
         let volume = spec.volumes.iter().flatten().find(|v| v.name == mount.name);
         // Only TLS Secrets exist as local files.
-        let secret = volume
+        let tls_secret = volume
             .and_then(|volume| volume.secret.as_ref()?.secret_name.as_ref())
             .filter(|name| {
                 TLS_VOLUMES.contains(&mount.name.as_str()) && secrets.contains_key(*name)
             });
 
-        let can_be_a_directory = secret.is_some() || volume.is_some_and(maps_to_dir);
-        if !claims.contains(&mount.name.as_str()) && !can_be_a_directory {
+        let is_claim = claims.contains(&mount.name.as_str());
+        let is_supported = is_claim || tls_secret.is_some() || volume.is_some_and(maps_to_dir);
+        if !is_supported {
             bail!(
                 "{}: volume {} is of a kind that exists only in Kubernetes",
                 pod.name,
@@ -719,7 +742,7 @@ fn mounts(
             );
         }
 
-        let mut target = match secret {
+        let mut target = match tls_secret {
             // All pods share the Secret's files, so they all notice when one changes.
             Some(name) => secrets::secret_dir(directory, name),
             None => directory.join(&pod.name).join(&mount.name),
@@ -778,7 +801,7 @@ fn map_values(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
 }
 
 /// Generates the hosts file, which maps each Service's name to the addresses of the pods that it
-/// selects. Local Services have no address of their own, and clients need none.
+/// selects. A local Service has no cluster IP, so its name resolves directly to its pods.
 fn hosts(services: &[Service], placed: &[PlacedPod<'_>]) -> String {
     let mut out =
         String::from("# Written by rocketctl up: it replaces the DNS of a Kubernetes cluster.\n");

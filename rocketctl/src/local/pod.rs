@@ -26,12 +26,12 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// The backoff is reset once a process has run for this long.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);
-/// The probe interval right after a start. It is short because a start takes only tens of
-/// milliseconds.
-const PROBE_EAGER: Duration = Duration::from_millis(5);
-const EAGER_FOR: Duration = Duration::from_secs(2);
-const PROBE_STARTING: Duration = Duration::from_millis(250);
-const PROBE_READY: Duration = Duration::from_secs(2);
+/// The probe interval during the first [`EAGER_PROBE_PERIOD`] after a start. It is short because a
+/// start takes only tens of milliseconds.
+const EAGER_PROBE_INTERVAL: Duration = Duration::from_millis(5);
+const EAGER_PROBE_PERIOD: Duration = Duration::from_secs(2);
+const NOT_READY_PROBE_INTERVAL: Duration = Duration::from_millis(250);
+const READY_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A ready pod becomes not ready after this many consecutive failed probes.
 const FAILURE_THRESHOLD: u32 = 3;
@@ -42,6 +42,8 @@ const LOG_TAIL: u64 = 4 * 1024;
 
 #[derive(Clone, Debug)]
 pub(crate) enum DesiredPodState {
+    /// Run the pod with this spec. A new `revision` restarts the process, whereas a new `pod` alone
+    /// only takes effect at the next start.
     Run {
         pod: Arc<LocalPodSpec>,
         revision: u64,
@@ -53,6 +55,9 @@ pub(crate) enum DesiredPodState {
 
 /// Keeps the pod in the state that `desired` asks for, until it is told to stop or the sender is
 /// dropped.
+///
+/// Each iteration starts the pod's processes once. A new revision restarts them immediately, and a
+/// crash restarts them after a backoff.
 pub(crate) async fn supervise(
     name: String,
     mut desired: watch::Receiver<DesiredPodState>,
@@ -65,11 +70,14 @@ pub(crate) async fn supervise(
             break;
         };
 
+        // Starting can take long if it restores a backup, so a change of the desired state cancels
+        // it.
         let started = Instant::now();
         let launched = tokio::select! {
             biased;
             launched = start(&pod) => launched,
             () = wait_for_desired_change(revision, &mut desired) => {
+                // An error means that the sender was dropped.
                 if desired.has_changed().is_err() {
                     break;
                 }
@@ -83,6 +91,8 @@ pub(crate) async fn supervise(
                     run_processes(server, sidecar, &pod, revision, &mut desired, &status_store)
                         .await;
                 let Some(reason) = crash else {
+                    // The stop was requested. The next iteration finds out whether to restart or to
+                    // exit.
                     backoff = INITIAL_BACKOFF;
                     continue;
                 };
@@ -107,6 +117,7 @@ pub(crate) async fn supervise(
             );
         });
 
+        // Any update of the desired state ends the backoff early.
         tokio::select! {
             () = sleep(backoff) => backoff = (backoff * 2).min(MAX_BACKOFF),
             changed = desired.changed() => if changed.is_err() { break },
@@ -158,8 +169,8 @@ async fn run_processes(
     }
     stop(&mut server, pod.termination_grace, desired).await;
 
-    // The sidecar makes a final backup when it is stopped. Give it time for that only after an
-    // orderly shutdown.
+    // The sidecar makes a final backup when it is stopped. Give it time for that backup only if the
+    // stop was requested; after a crash, kill it immediately.
     if let Some(sidecar) = sidecar.as_mut() {
         let grace = if crash.is_none() {
             pod.termination_grace
@@ -217,7 +228,8 @@ fn create(directories: &[PathBuf], files: &BTreeMap<PathBuf, String>) -> Result<
     Ok(())
 }
 
-/// Starts this executable as a child process with `args`, appending its output to `log`.
+/// Starts this executable as a child process with `args` and `env`, appending its output to `log`.
+/// A log that has grown too large is rotated first.
 fn spawn(args: &[String], env: &BTreeMap<String, String>, log: &Path) -> Result<Child> {
     if fs::metadata(log).is_ok_and(|m| m.len() > MAX_LOG) {
         fs::rename(log, log.with_extension("log.1"))
@@ -232,7 +244,9 @@ fn spawn(args: &[String], env: &BTreeMap<String, String>, log: &Path) -> Result<
     let mut command = Command::new(
         std::env::current_exe().context("cannot find the path of the rocketctl executable")?,
     );
-    // Settings in the user's shell must not reach the pods.
+
+    // Inherit the environment, except for RocketMQ settings in the user's shell, which would
+    // override the pod's configuration.
     let inherited = std::env::vars_os().filter(|(key, _)| {
         let key = key.to_string_lossy();
         !key.starts_with("ROCKETMQ_")
@@ -249,7 +263,8 @@ fn spawn(args: &[String], env: &BTreeMap<String, String>, log: &Path) -> Result<
         .stdin(Stdio::null())
         .stdout(log_file.try_clone()?)
         .stderr(log_file)
-        // Ctrl-C must reach only the supervisor, which stops the pods in order.
+        // With a separate process group, Ctrl-C reaches only the supervisor, which stops the pods
+        // in order.
         .process_group(0)
         .kill_on_drop(true);
     command.spawn().context("cannot start a process")
@@ -281,7 +296,7 @@ async fn probe_forever(
 ) {
     let mut is_live = false;
     let mut is_ready = false;
-    let mut failures = 0;
+    let mut consecutive_failures = 0;
 
     loop {
         if !is_live {
@@ -294,15 +309,18 @@ async fn probe_forever(
         if is_live {
             match probe(pod.health_probe_address, "/readyz").await {
                 Ok(()) => {
-                    failures = 0;
+                    consecutive_failures = 0;
                     if !is_ready {
                         is_ready = true;
                         mark_ready(&pod.name, started.elapsed(), status_store);
                     }
                 }
                 Err(error) => {
-                    failures += 1;
-                    if !is_ready || failures >= FAILURE_THRESHOLD {
+                    consecutive_failures += 1;
+
+                    // A ready pod stays ready until it reaches the threshold. For a pod that is not
+                    // ready, publish every failure, because it has the current reason.
+                    if !is_ready || consecutive_failures >= FAILURE_THRESHOLD {
                         is_ready = false;
                         mark_not_ready(&pod.name, error, status_store);
                     }
@@ -310,12 +328,12 @@ async fn probe_forever(
             }
         }
 
-        let interval = if is_ready && failures == 0 {
-            PROBE_READY
-        } else if started.elapsed() < EAGER_FOR {
-            PROBE_EAGER
+        let interval = if is_ready && consecutive_failures == 0 {
+            READY_PROBE_INTERVAL
+        } else if started.elapsed() < EAGER_PROBE_PERIOD {
+            EAGER_PROBE_INTERVAL
         } else {
-            PROBE_STARTING
+            NOT_READY_PROBE_INTERVAL
         };
         sleep(interval).await;
     }
@@ -381,7 +399,7 @@ async fn stop(child: &mut Child, grace: Duration, desired: &mut watch::Receiver<
         }
     }
 
-    // The process has already exited, or it has not reacted to SIGTERM in time.
+    // The process has already exited, its grace period has expired, or a kill was requested.
     let _ = child.kill().await;
 }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use admin::{AdminClient, ReplicaRoleInfo, apply_dledger_status, combine};
+use admin::{AdminClient, ReplicaRoleInfo, apply_dledger_status, master_slave_roles};
 use futures::future::join_all;
 use remoting::{ClientConfig, RemotingClient};
 
@@ -19,7 +19,7 @@ fn admin(name_servers: &str) -> AdminClient {
     AdminClient::new(RemotingClient::new(config), name_servers).with_timeout(TIMEOUT)
 }
 
-/// The roles of all registered brokers and of the given dledger members, by address.
+/// The roles of all registered brokers and of the DLedger `members`, by address.
 pub(crate) async fn broker_roles(
     name_servers: &str,
     members: &[&str],
@@ -33,6 +33,8 @@ pub(crate) async fn broker_roles(
         .flat_map(|data| data.broker_addrs.values())
         .collect();
 
+    // Ask the registered brokers where their logs end, which gives the lag, and the DLedger members
+    // for their roles. Brokers that do not answer are skipped.
     let max_offsets = join_all(addresses.into_iter().map(async |address| {
         let stats = admin.broker_runtime_info(address).await.ok()?;
         let max_offset = u64::try_from(stats.commit_log_max_offset?).ok()?;
@@ -44,7 +46,7 @@ pub(crate) async fn broker_roles(
     }));
 
     let (max_offsets, statuses) = futures::join!(max_offsets, statuses);
-    let mut roles = combine(&table, &max_offsets.into_iter().flatten().collect());
+    let mut roles = master_slave_roles(&table, &max_offsets.into_iter().flatten().collect());
     apply_dledger_status(&mut roles, &statuses.into_iter().flatten().collect());
     roles
 }

@@ -31,7 +31,8 @@ struct LocalPodHandle {
     pod: Arc<LocalPodSpec>,
     /// The pod's spec at its last start, without later changes of dynamic keys.
     spec_at_start: Arc<LocalPodSpec>,
-    /// See [`LocalPodState::revision`].
+    /// The revision that the pod should run. It is ahead of [`LocalPodState::revision`] while a
+    /// restart is pending.
     revision: u64,
     task: JoinHandle<()>,
 }
@@ -77,12 +78,13 @@ pub(super) fn check(
     let path = &directory.path;
     let cluster = &manifest.cluster;
     let now = jiff::Timestamp::now().as_second();
-    let users = manifest.metadata_objects.users();
+    let users = manifest.metadata_objects.user_names_by_secret();
     let secrets = secrets::prepare(path, cluster, &manifest.secrets, &users, now, false)?;
     plan::plan(&build(cluster), &secrets, &mut addresses.clone(), path).map(drop)
 }
 
-/// Does everything that can fail because of a user's mistake, before any process starts.
+/// Does everything that can fail because of a user's mistake, before any process starts: chooses
+/// the loopback network of a new cluster, creates the log directory and checks the manifest.
 pub(crate) fn prepare(
     root: &LocalClustersRootDir,
     directory: &LocalClusterDir,
@@ -93,6 +95,8 @@ pub(crate) fn prepare(
         Some(addresses) => addresses,
         None => {
             let uses_many_addresses = !single_address && network::has_loopback_range();
+
+            // The seed gives a cluster the same network each time, as long as that network is free.
             let seed = format!(
                 "{}/{}/{}",
                 root.path().display(),
@@ -127,8 +131,9 @@ impl Supervisor {
         })
     }
 
-    /// Applies `manifest` and supervises the cluster until a stop signal arrives. `show` is called
-    /// after each change of the state.
+    /// Applies `manifest` and supervises the cluster until a stop signal arrives, then stops all
+    /// pods. SIGUSR1 makes it apply the stored manifest again. `show` is called after each change
+    /// of the state.
     pub(crate) async fn run(
         mut self,
         manifest: ClusterManifest,
@@ -140,7 +145,9 @@ impl Supervisor {
         let mut pending_manifest = Some(manifest);
 
         loop {
-            // Any signal cancels a manifest that is still being applied.
+            // Apply the pending manifest, if any, and show state changes until the next signal.
+            // Leaving this block drops `applying`, so a signal cancels a manifest that is still
+            // being applied.
             let signal = {
                 let applying = async {
                     if let Some(manifest) = pending_manifest.take()
@@ -192,6 +199,8 @@ impl Supervisor {
             .context("addresses.json is missing")
     }
 
+    /// Publishes why a manifest could not be applied. The new revision makes the waiting
+    /// `rocketctl up` see the error, and the cluster keeps running as it is.
     fn report_failure(&self, error: &anyhow::Error) {
         self.status_store.change(|s| {
             s.revision += 1;
@@ -264,9 +273,9 @@ impl Supervisor {
             .change(|s| s.pods.retain(|p| p.name != name));
     }
 
-    /// Stops masters first, while their slaves can still replicate the last messages, and name
-    /// servers last, so that brokers can unregister. Each further signal kills the pod that is
-    /// being waited for.
+    /// Stops all pods in stages: masters first, while their slaves can still replicate the last
+    /// messages, then slaves, and name servers last, so that brokers can unregister. Each further
+    /// signal kills the pod that is being waited for.
     async fn stop(
         mut self,
         signals: &mut SignalListener,
@@ -276,6 +285,7 @@ impl Supervisor {
             .change(|s| s.phase = LocalClusterPhase::Stopping);
 
         for stage in 0..=LAST_TO_STOP {
+            // Tell all pods of this stage to stop.
             let mut stopping: Vec<(String, LocalPodHandle)> = Vec::new();
             let names: Vec<String> = self
                 .pods
@@ -290,6 +300,7 @@ impl Supervisor {
                 }
             }
 
+            // Wait for their tasks to end before the next stage begins.
             let mut state_changes = self.status_store.subscribe();
             for (name, handle) in &mut stopping {
                 loop {

@@ -32,7 +32,8 @@ impl ManifestMetadata {
         let users = self.users_with_passwords(secrets, cluster);
         let no_removals = BTreeSet::new();
 
-        // Users come first, because a client that waits for a topic may use it as soon as it exists.
+        // Users come first, because a client that waits for a topic may use it as soon as it
+        // exists.
         for (kind, declarations, removals) in [
             (MetadataResourceKind::User, &users, removed_users),
             (MetadataResourceKind::Topic, &self.topics, &no_removals),
@@ -49,8 +50,8 @@ impl ManifestMetadata {
         Ok(())
     }
 
-    /// The declared users and the cluster's initial user, with their passwords from `secrets`. Without
-    /// access control there are no passwords, and therefore no users.
+    /// The declared users and the cluster's initial user, with their passwords from `secrets`.
+    /// Without access control there are no passwords, and therefore no users.
     fn users_with_passwords(
         &self,
         secrets: &KubeSecretsByName,
@@ -82,6 +83,7 @@ impl ManifestMetadata {
 }
 
 /// Applies the declarations of one kind to all masters, and deletes the objects in `removals`.
+/// Fails if a master cannot be read or rejects a change.
 async fn apply_kind(
     name_servers: &str,
     cluster: &ValidatedClusterSpec,
@@ -109,12 +111,15 @@ async fn apply_kind(
         brokers.push(broker);
     }
 
-    // A local cluster records no placements, so ordered topics stay on the brokers that have them.
+    // The operator records which broker groups host an ordered topic. A local cluster has no such
+    // records, so start from none: ordered topics then stay on the brokers that have them, unless
+    // `rebalanceTopics` lists them.
     let rebalanced = Vec::from_iter(cluster.broker.rebalance_topics.clone());
     let placements = &mut BTreeMap::new();
     topics::place_ordered_topics(placements, declarations, &mut brokers, &rebalanced);
     let plan = topics::plan(kind, declarations, &brokers, removals);
 
+    // Delete first, then create and update.
     for deletion in &plan.deletions {
         for address in deletion.brokers.iter().flat_map(|name| &masters[&**name]) {
             metadata_admin.delete(address, kind, &deletion.name).await?;

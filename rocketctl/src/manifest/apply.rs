@@ -1,19 +1,25 @@
 //! Merges the files passed to `up` with the last applied objects into the manifest of one local
 //! cluster.
 //!
-//! Files that are applied together with the RocketCluster replace the files that were previously
-//! applied with it. Objects that were applied separately are kept, as with `kubectl apply`; they
-//! are stored after the [`ADDED`] marker.
+//! The stored manifest is one YAML stream with two sections:
+//!
+//! 1. The *base* section has the files that were applied together with the RocketCluster. The next
+//!    files that contain the RocketCluster replace it entirely.
+//! 2. The *added* section has the objects that were applied separately. They are kept, as with
+//!    `kubectl apply`. It follows [`ADDED_MARKER`], and both are omitted if there are no such
+//!    objects.
 
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
-use super::{METADATA_KINDS, check, objects, read};
+use super::{METADATA_KINDS, check, parse_objects, read};
 use crate::state::{LocalClusterDir, LocalClustersRootDir, running};
 
-const ADDED: &str = "\n--- # applied without the RocketCluster\n";
+/// Separates the base section of a stored manifest from its added section. To a YAML parser, it is
+/// an ordinary document separator with a comment.
+const ADDED_MARKER: &str = "\n--- # applied without the RocketCluster\n";
 const SEPARATOR: &str = "\n---\n";
 
 /// The files passed to one `rocketctl up`.
@@ -30,7 +36,7 @@ impl ManifestFiles {
         let mut all_objects = Vec::new();
         for path in paths {
             let text = read(path)?;
-            all_objects.extend(objects(&text).with_context(|| path.display().to_string())?);
+            all_objects.extend(parse_objects(&text).with_context(|| path.display().to_string())?);
             texts.push(text.trim_start_matches('\u{feff}').to_owned());
         }
 
@@ -48,7 +54,7 @@ impl ManifestFiles {
 
     /// Returns the complete manifest of the files' cluster: the files merged with what was applied
     /// before.
-    pub(crate) fn complete(&self, root: &LocalClustersRootDir) -> Result<String> {
+    pub(crate) fn merged_manifest(&self, root: &LocalClustersRootDir) -> Result<String> {
         let has_cluster = self.has_cluster();
         let directory = if has_cluster {
             let cluster = check(&self.label, &self.text, None)?.cluster;
@@ -70,11 +76,13 @@ impl ManifestFiles {
     /// RocketCluster.
     fn referenced_cluster(&self, root: &LocalClustersRootDir) -> Result<LocalClusterDir> {
         ensure!(
-            self.objects.iter().any(is_applied),
+            self.objects.iter().any(can_be_added),
             "it contains no RocketCluster, {} or Secret",
             METADATA_KINDS.join(", ")
         );
 
+        // Use the first `clusterRef`. If there is none, as with only Secrets, the only running
+        // cluster is meant.
         let cluster_name = self.objects.iter().find_map(|object| {
             let reference = &object["spec"]["clusterRef"];
             let namespace = reference["namespace"]
@@ -92,38 +100,48 @@ impl ManifestFiles {
         }
     }
 
-    /// Merges the files into the `stored` manifest. An object in the files replaces a stored object with
-    /// the same kind, namespace and name. `namespace` is the default namespace.
-    fn merge(&self, stored: &str, namespace: &str) -> Result<String> {
-        let is_kept = |old: &Value| {
-            let mut new_objects = self.objects.iter();
-            !new_objects.any(|new| identity(new, namespace) == identity(old, namespace))
+    /// Merges the files into the `stored` manifest, and returns the new manifest to store.
+    ///
+    /// A stored manifest has two sections, separated by [`ADDED_MARKER`]: the base section, which
+    /// was applied together with the RocketCluster, and the objects that were added separately.
+    /// Files with a RocketCluster replace the base section; other files extend the added section.
+    ///
+    /// In both cases, an object in the files replaces a stored object with the same kind, namespace
+    /// and name, in either section. Objects without a namespace are in `default_namespace`.
+    fn merge(&self, stored: &str, default_namespace: &str) -> Result<String> {
+        let is_replaced = |stored_object: &Value| {
+            let stored_identity = identity(stored_object, default_namespace);
+            self.objects
+                .iter()
+                .any(|object| identity(object, default_namespace) == stored_identity)
         };
 
-        let (stored_base, stored_added) = stored.split_once(ADDED).unwrap_or((stored, ""));
-        let mut added = objects(stored_added)?;
-        added.retain(is_kept);
+        let (stored_base, stored_added) = stored.split_once(ADDED_MARKER).unwrap_or((stored, ""));
+        let mut added_objects = parse_objects(stored_added)?;
+        added_objects.retain(|object| !is_replaced(object));
 
-        let base = if self.has_cluster() {
+        let base_text = if self.has_cluster() {
             self.text.clone()
         } else {
-            added.extend(self.objects.iter().filter(|o| is_applied(o)).cloned());
+            let new_objects = self.objects.iter().filter(|object| can_be_added(object));
+            added_objects.extend(new_objects.cloned());
 
-            // Keep the original text unless one of its objects is replaced.
-            let (kept, replaced): (Vec<_>, Vec<_>) =
-                objects(stored_base)?.into_iter().partition(is_kept);
+            // Remove the replaced objects from the base section. If there are none, keep its text,
+            // so that the user's comments and formatting survive.
+            let (replaced, kept): (Vec<_>, Vec<_>) = parse_objects(stored_base)?
+                .into_iter()
+                .partition(is_replaced);
             if replaced.is_empty() {
                 stored_base.to_owned()
             } else {
-                documents(&kept)
+                to_yaml_stream(&kept)
             }
         };
 
-        Ok(if added.is_empty() {
-            base
-        } else {
-            base + ADDED + &documents(&added)
-        })
+        if added_objects.is_empty() {
+            return Ok(base_text);
+        }
+        Ok(base_text + ADDED_MARKER + &to_yaml_stream(&added_objects))
     }
 }
 
@@ -131,21 +149,23 @@ fn is_cluster(object: &Value) -> bool {
     object["kind"] == "RocketCluster"
 }
 
-/// Whether a local cluster uses objects of this kind.
-fn is_applied(object: &Value) -> bool {
+/// Whether `object` can be applied without its RocketCluster: a Secret, topic, consumer group or
+/// user. A local cluster ignores all other kinds.
+fn can_be_added(object: &Value) -> bool {
     let kind = object["kind"].as_str().unwrap_or_default();
     kind == "Secret" || METADATA_KINDS.contains(&kind)
 }
 
+/// The kind, namespace and name that identify an object.
 fn identity<'a>(object: &'a Value, default_namespace: &'a str) -> (&'a Value, &'a str, &'a Value) {
     let metadata = &object["metadata"];
     let namespace = metadata["namespace"].as_str().unwrap_or(default_namespace);
     (&object["kind"], namespace, &metadata["name"])
 }
 
-/// Writes the objects as YAML documents in JSON syntax, which every YAML version reads the same
-/// way.
-fn documents(objects: &[Value]) -> String {
+/// Serializes each object as a YAML document, and joins the documents with `---`. They use JSON
+/// syntax, which every YAML version reads the same way.
+fn to_yaml_stream(objects: &[Value]) -> String {
     Vec::from_iter(objects.iter().map(|object| format!("{object:#}"))).join(SEPARATOR)
 }
 
@@ -164,7 +184,7 @@ mod tests {
         let text = Vec::from_iter(documents).join(SEPARATOR);
         let files = ManifestFiles {
             label: PathBuf::new(),
-            objects: objects(&text).unwrap(),
+            objects: parse_objects(&text).unwrap(),
             text,
         };
         files.merge(stored, "default").unwrap()
@@ -183,7 +203,7 @@ mod tests {
         ] {
             stored = apply(&stored, given);
             let show = |o: Value| format!("{}{}", o["metadata"]["name"].as_str().unwrap(), o["v"]);
-            let found = Vec::from_iter(objects(&stored).unwrap().into_iter().map(show));
+            let found = Vec::from_iter(parse_objects(&stored).unwrap().into_iter().map(show));
             assert_eq!(found.join(" "), expected, "{given}");
         }
     }

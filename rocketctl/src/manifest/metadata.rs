@@ -35,6 +35,9 @@ impl ManifestMetadata {
         problems: &mut Vec<String>,
     ) -> Result<Self, ManifestProblems> {
         let mut users = declarations::<RocketUser>(cluster, objects, problems)?;
+
+        // The Secrets of tenants are stored under qualified names, so make each tenant's user refer
+        // to those names.
         for user in users.iter_mut().filter(|user| user.is_tenant) {
             let source = user
                 .password_secret
@@ -84,7 +87,7 @@ impl ManifestMetadata {
     }
 
     /// The user names, keyed by the name of each user's Secret.
-    pub(crate) fn users(&self) -> BTreeMap<String, String> {
+    pub(crate) fn user_names_by_secret(&self) -> BTreeMap<String, String> {
         self.users
             .iter()
             .filter_map(|user| Some((user.secret.clone()?, user.name.clone())))
@@ -93,7 +96,8 @@ impl ManifestMetadata {
 }
 
 /// Collects the objects of kind `K` that belong to `cluster` and that its tenant rules admit. The
-/// other objects of that kind are reported in `problems`.
+/// other objects of that kind, and admitted objects that have a problem, are reported in
+/// `problems`.
 fn declarations<K: MetadataCustomResource + DeserializeOwned>(
     cluster: &RocketCluster,
     objects: &[Value],
@@ -110,6 +114,8 @@ fn declarations<K: MetadataCustomResource + DeserializeOwned>(
             .map_err(|e| ManifestProblems::one(format!("{kind}: {e}")))?;
         let declaration = resource.declaration();
 
+        // Accept the object if its `clusterRef` names this cluster. The reference defaults to the
+        // object's own namespace.
         let name = &resource.cluster().name;
         let namespace = resource
             .cluster()
@@ -131,6 +137,8 @@ fn declarations<K: MetadataCustomResource + DeserializeOwned>(
         ));
     }
 
+    // `admit` removes the objects that the tenant rules reject entirely. An object that stays may
+    // still have a problem, so report both.
     let refused = Tenants::of(cluster).admit(K::KIND, &mut accepted, &mut TenantClaims::new());
     for object in refused.iter().chain(&accepted) {
         let problem = object.problem.iter().map(MetadataProblem::message);

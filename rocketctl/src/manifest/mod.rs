@@ -45,8 +45,9 @@ impl ManifestProblems {
     }
 }
 
-/// A checked RocketCluster.
+/// A validated manifest: one RocketCluster, and the objects that accompany it.
 pub(crate) struct ClusterManifest {
+    /// The RocketCluster as JSON, with which the transition rules compare the next version.
     pub(crate) resource: Value,
     pub(crate) cluster: ValidatedClusterSpec,
     /// The console's settings. Locally, the console runs inside `rocketctl up` rather than as a
@@ -65,9 +66,10 @@ pub(crate) struct ClusterManifest {
 }
 
 impl ClusterManifest {
-    /// Fails if an object cannot be applied, for example because its cluster is not in the file.
-    /// Ignoring such an object would make a local cluster delete the user that it declares.
-    pub(crate) fn check_owners(&self, path: &Path) -> Result<()> {
+    /// Fails if a topic, consumer group or user cannot be applied, for example because its cluster
+    /// is not in the file. Skipping the object instead would be unsafe: a local cluster deletes the
+    /// users that its manifest no longer declares.
+    pub(crate) fn check_object_problems(&self, path: &Path) -> Result<()> {
         if self.object_problems.is_empty() {
             Ok(())
         } else {
@@ -159,10 +161,10 @@ fn non_string_metadata(metadata: &Value) -> Vec<String> {
         .collect()
 }
 
-/// Parses and validates a manifest. `old` is the current RocketCluster, against which the transition
-/// rules are checked.
+/// Parses and validates a manifest. `old` is the current RocketCluster, against which the
+/// transition rules are checked.
 pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, ManifestProblems> {
-    let (clusters, others): (Vec<_>, Vec<_>) = objects(text)
+    let (clusters, others): (Vec<_>, Vec<_>) = parse_objects(text)
         .map_err(ManifestProblems::one)?
         .into_iter()
         .partition(|object| object["kind"] == "RocketCluster");
@@ -171,14 +173,17 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
     let mut resource = only_cluster(clusters)?;
     normalize_cluster(&mut resource)?;
     validate_against_crd(&resource, old)?;
-    let (declared, mut secrets) = read_other_objects(others, &resource["metadata"]["namespace"])?;
+    let (metadata_resources, mut secrets) =
+        read_other_objects(others, &resource["metadata"]["namespace"])?;
 
+    // Read the topics, consumer groups and users. Their problems are only collected here, because
+    // they are errors only for a local cluster.
     let rocket_cluster: RocketCluster =
         api::from_value_strict(&resource).map_err(ManifestProblems::one)?;
     let mut object_problems = Vec::new();
-    let declarations =
-        ManifestMetadata::from_objects(&rocket_cluster, &declared, &mut object_problems)?;
-    declarations.add_user_secrets(&mut secrets, &mut object_problems);
+    let metadata_objects =
+        ManifestMetadata::from_objects(&rocket_cluster, &metadata_resources, &mut object_problems)?;
+    metadata_objects.add_user_secrets(&mut secrets, &mut object_problems);
 
     // Check the cluster as the operator would. No image is pulled, so any valid image name will do.
     let defaults = OperatorDefaults {
@@ -190,6 +195,8 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
     let mut cluster =
         validate(&rocket_cluster, &defaults).map_err(|invalid| ManifestProblems::all(invalid.0))?;
 
+    // Adapt the spec to running locally. The console is taken out of it, because it runs inside
+    // `rocketctl up` instead of as a pod.
     let mut warnings = Vec::from_iter(cluster.security.warning().map(str::to_owned));
     remove_kubernetes_settings(&mut cluster, &mut warnings);
     let console = cluster.console.take();
@@ -198,10 +205,12 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
         warnings.push(format!("spec.console.ingress has no effect here: {reason}"));
     }
 
+    // Check the config keys as the servers would.
     check_broker_config(&cluster, &mut warnings)?;
     check_name_server_config(&cluster, &mut warnings)?;
+
     if cluster.security.authentication.is_none()
-        && let Some(user) = declarations.users().into_values().next()
+        && let Some(user) = metadata_objects.user_names_by_secret().into_values().next()
     {
         let reason = "the RocketCluster needs spec.security.authentication";
         warnings.push(format!("the user {user} is not created: {reason}"));
@@ -209,7 +218,7 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
 
     Ok(ClusterManifest {
         object_problems,
-        metadata_objects: declarations,
+        metadata_objects,
         secrets,
         resource,
         cluster,
@@ -257,25 +266,28 @@ fn normalize_cluster(resource: &mut Value) -> Result<(), ManifestProblems> {
 }
 
 /// Validates the objects that accompany the RocketCluster. Returns the topics, consumer groups and
-/// users, and separately the Secrets. Objects of other kinds are ignored.
+/// users, with `cluster_namespace` as their default namespace, and separately the Secrets. Objects
+/// of other kinds are ignored.
 fn read_other_objects(
     objects: Vec<Value>,
     cluster_namespace: &Value,
 ) -> Result<(Vec<Value>, KubeSecretsByName), ManifestProblems> {
-    let mut declared = Vec::new();
+    let mut metadata_resources = Vec::new();
     let mut secrets = KubeSecretsByName::new();
 
     for mut object in objects {
         let kind = object["kind"].as_str().unwrap_or_default().to_owned();
         if kind == "Secret" {
-            let tenant = object["metadata"]["namespace"]
+            // A Secret from another namespace belongs to a tenant. Qualify its name, so that it
+            // cannot collide with the cluster's own Secrets.
+            let tenant_namespace = object["metadata"]["namespace"]
                 .as_str()
                 .filter(|namespace| cluster_namespace != namespace)
                 .map(str::to_owned);
             let (mut name, data) = secrets::parse_secret(object)
                 .map_err(|problem| ManifestProblems::one(format!("Secret: {problem}")))?;
-            if let Some(tenant) = tenant {
-                name = metadata::tenant_secret(&tenant, &name);
+            if let Some(tenant_namespace) = tenant_namespace {
+                name = metadata::tenant_secret(&tenant_namespace, &name);
             }
             secrets.insert(name, data);
             continue;
@@ -296,14 +308,14 @@ fn read_other_objects(
                 .entry("namespace")
                 .or_insert_with(|| cluster_namespace.clone());
         }
-        declared.push(object);
+        metadata_resources.push(object);
     }
 
-    Ok((declared, secrets))
+    Ok((metadata_resources, secrets))
 }
 
-/// Removes the settings that work only on Kubernetes, and warns about those that the user has set or
-/// that behave differently here.
+/// Removes the settings that work only on Kubernetes. Adds a warning for each removed setting that
+/// the user wrote, and for S3 buckets, which are local directories here.
 fn remove_kubernetes_settings(cluster: &mut ValidatedClusterSpec, warnings: &mut Vec<String>) {
     // A file from `kubectl get` has a UID, which would make the planner expect volume claims.
     cluster.uid = None;
@@ -330,8 +342,8 @@ fn remove_kubernetes_settings(cluster: &mut ValidatedClusterSpec, warnings: &mut
     }
 }
 
-/// All objects of a file.
-pub(crate) fn objects(text: &str) -> Result<Vec<Value>, YamlError> {
+/// Parses YAML text into Kubernetes objects: one for each document, or for each item of a `List`.
+pub(crate) fn parse_objects(text: &str) -> Result<Vec<Value>, YamlError> {
     let documents = yaml::documents(text)?.into_iter();
     Ok(documents.flat_map(items).collect())
 }
@@ -362,8 +374,8 @@ fn strip_nulls(value: &mut Value) {
     }
 }
 
-/// Checks the keys with the broker's own parser, so that a wrong value is reported before anything
-/// starts.
+/// Checks `spec.broker.config` with the broker's own parser, so that a wrong value is reported
+/// before anything starts. An unknown key only adds a warning.
 fn check_broker_config(
     cluster: &ValidatedClusterSpec,
     warnings: &mut Vec<String>,
@@ -388,7 +400,8 @@ fn check_broker_config(
         }
     }
 
-    // Check the keys in combination. Setting an IP address avoids a DNS lookup.
+    // Check the keys in combination, as a starting broker does. Set `brokerIP1` first, because
+    // building the settings would otherwise do a DNS lookup.
     config
         .set(source(), "brokerIP1", "127.0.0.1")
         .and_then(|_| BrokerSettings::new(config))
@@ -396,6 +409,8 @@ fn check_broker_config(
         .map_err(|e| ManifestProblems::one(format!("{PATH}: {e}")))
 }
 
+/// Checks `spec.nameServer.config` with the name server's own parser. An unknown key only adds a
+/// warning.
 fn check_name_server_config(
     cluster: &ValidatedClusterSpec,
     warnings: &mut Vec<String>,
@@ -403,6 +418,7 @@ fn check_name_server_config(
     const PATH: &str = "spec.nameServer.config";
     let mut config = namesrv::NamesrvConfig::default();
     for (key, value) in &cluster.name_server.config {
+        // `set` returns whether the name server knows the key.
         match config.set(key, value) {
             Ok(true) => {}
             Ok(false) if config::namesrv::IGNORED_KEYS.contains(&key.as_str()) => {}
@@ -573,7 +589,8 @@ fn check_string(schema: &Value, value: &Value, path: &str, problems: &mut Vec<St
     }
 }
 
-/// Reports the missing and unknown fields of an object, and validates its other fields.
+/// Reports the missing and unknown fields of an object, and validates the values of its known
+/// fields. `path` is the position of the object, and is empty at the top level.
 fn check_fields(
     schema: &Value,
     fields: &Map<String, Value>,
@@ -602,6 +619,9 @@ fn check_fields(
         } else {
             format!("{path}.{name}")
         };
+
+        // A field is described by name in `properties` or, if the object is a map, by
+        // `additionalProperties`.
         if let Some(field_schema) = properties.and_then(|properties| properties.get(name)) {
             check_shape(field_schema, field, &field_path, problems);
         } else if schema["additionalProperties"].is_object() {
@@ -825,7 +845,7 @@ mod tests {
         let none = parse(&with("{clusterRef: {name: other}}"), None).unwrap();
         assert_eq!(none.metadata_objects, ManifestMetadata::default());
         assert_eq!(
-            none.check_owners(Path::new("a.yaml"))
+            none.check_object_problems(Path::new("a.yaml"))
                 .unwrap_err()
                 .to_string(),
             "a.yaml: RocketTopic orders: spec.clusterRef: there is no RocketCluster other in this file, only demo"
@@ -866,7 +886,7 @@ mod tests {
         let example = page.split("```").nth(1).unwrap().trim_start_matches("yaml");
         let manifest = parse(example, None).unwrap();
         assert_eq!(manifest.object_problems, [""; 0]);
-        let users = manifest.metadata_objects.users();
+        let users = manifest.metadata_objects.user_names_by_secret();
         assert_eq!(users["billing_billing-app-rocketmq-user"], "billing-app");
 
         for (from, to, sentence) in [
@@ -896,7 +916,7 @@ mod tests {
         let secured = "{mode: single-master, security: {authentication: {}}}";
         let manifest = parse(&with("billing", secured), None).unwrap();
         assert_eq!(
-            manifest.metadata_objects.users()["billing-rocketmq-user"],
+            manifest.metadata_objects.user_names_by_secret()["billing-rocketmq-user"],
             "billing"
         );
         assert!(manifest.requires_sign_in());

@@ -65,7 +65,7 @@ pub(super) fn documents(text: &str) -> Result<Vec<Value>, YamlError> {
         match event {
             Event::StreamStart | Event::StreamEnd | Event::DocumentEnd => {}
             Event::DocumentStart(..) => reader.anchors.clear(),
-            node => documents.push(reader.value(node, span, 0)?),
+            node => documents.push(reader.read_value(node, span, 0)?),
         }
     }
     documents.retain(|document| !document.is_null());
@@ -74,8 +74,10 @@ pub(super) fn documents(text: &str) -> Result<Vec<Value>, YamlError> {
 
 struct YamlReader<I> {
     events: I,
-    /// The value of each anchor, and the number of values in it.
+    /// For each anchor ID, the anchored value and the number of values nested in it, including
+    /// itself.
     anchors: HashMap<usize, (Value, usize)>,
+    /// The number of values read so far, which is limited to [`MAX_VALUES`].
     value_count: usize,
 }
 
@@ -98,7 +100,14 @@ where
         Ok(next.filter(|(event, _)| !matches!(event, Event::SequenceEnd | Event::MappingEnd)))
     }
 
-    fn value(&mut self, event: Event<'t>, span: Span, depth: usize) -> Result<Value, YamlError> {
+    /// Converts the node that begins with `event` to JSON, and consumes the events of its children.
+    /// `depth` is the number of lists and maps around the node.
+    fn read_value(
+        &mut self,
+        event: Event<'t>,
+        span: Span,
+        depth: usize,
+    ) -> Result<Value, YamlError> {
         let line = span.start.line();
         let count_before = self.value_count;
         self.value_count += 1;
@@ -112,6 +121,9 @@ where
                 (value.map_err(|e| e.at(line))?, anchor)
             }
             Event::Alias(anchor) => {
+                // An anchor is recorded only once its value is complete, and the parser rejects
+                // unknown anchors. So a missing one means that this alias is inside the anchored
+                // value.
                 let Some((value, size)) = self.anchors.get(&anchor) else {
                     return Err(YamlNodeError::RecursiveAnchor.at(line));
                 };
@@ -121,11 +133,11 @@ where
             Event::SequenceStart(_, anchor, _) => {
                 let mut items = Vec::new();
                 while let Some((event, span)) = self.next_child()? {
-                    items.push(self.value(event, span, depth + 1)?);
+                    items.push(self.read_value(event, span, depth + 1)?);
                 }
                 (Value::Array(items), anchor)
             }
-            Event::MappingStart(_, anchor, _) => (self.map(depth)?, anchor),
+            Event::MappingStart(_, anchor, _) => (self.read_map(depth)?, anchor),
             _ => return Err(YamlNodeError::MissingValue.at(line)),
         };
 
@@ -137,18 +149,20 @@ where
         Ok(value)
     }
 
-    fn map(&mut self, depth: usize) -> Result<Value, YamlError> {
+    /// Reads the entries of a map whose start event has been consumed. The events alternate between
+    /// keys and values. `depth` is that of the map itself, so 0 means the document's top level.
+    fn read_map(&mut self, depth: usize) -> Result<Value, YamlError> {
         let mut fields = Map::new();
         let mut has_kind = false;
         while let Some((event, span)) = self.next_child()? {
             let line = span.start.line();
             let is_merge_key =
                 matches!(&event, Event::Scalar(text, ScalarStyle::Plain, _, None) if text == "<<");
-            let key = self.value(event, span, depth + 1)?;
+            let key = self.read_value(event, span, depth + 1)?;
             let Some((event, span)) = self.next_child()? else {
                 return Err(YamlNodeError::MissingValue.at(line));
             };
-            let value = self.value(event, span, depth + 1)?;
+            let value = self.read_value(event, span, depth + 1)?;
 
             if is_merge_key {
                 merge(&mut fields, value).map_err(|e| e.at(line))?;
@@ -161,8 +175,8 @@ where
                 _ => return Err(YamlNodeError::InvalidKey(key).at(line)),
             };
 
-            // A second top-level `kind` means that a `---` is missing. The usual rule for duplicate keys
-            // would silently drop the first object.
+            // A second top-level `kind` means that a `---` is missing. Reject it, because letting
+            // the last duplicate key win would silently drop the first object.
             if depth == 0 && key == "kind" {
                 if has_kind {
                     return Err(YamlNodeError::JoinedObjects.at(line));
@@ -191,6 +205,9 @@ fn merge(fields: &mut Map<String, Value>, value: Value) -> Result<(), YamlNodeEr
     Ok(())
 }
 
+/// Converts a scalar to JSON. Without a tag, the type of an unquoted scalar is inferred, and any
+/// other scalar is a string. With `!!null`, `!!bool`, `!!int` or `!!float`, the inferred type must
+/// match the tag. `!!binary` is rejected, and all other tags yield a string.
 fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, YamlNodeError> {
     let Some(tag) = tag else {
         return if style == ScalarStyle::Plain {
@@ -223,7 +240,8 @@ fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, Ya
     }
 }
 
-/// Resolves an unquoted scalar to null, a boolean, a number or a string.
+/// Resolves an unquoted scalar to null, a boolean, a number or a string. Fails for infinity and
+/// NaN, which JSON cannot express.
 fn plain(text: &str) -> Result<Value, YamlNodeError> {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => return Ok(Value::Null),
@@ -241,17 +259,21 @@ fn plain(text: &str) -> Result<Value, YamlNodeError> {
         return Err(YamlNodeError::NotFinite(text.to_owned()));
     }
 
+    // A number begins with a digit, a sign or a dot. As in Go's parser, underscores are ignored
+    // unless it begins with a dot. The text is not empty, because that is null.
     let digits: String = match text.as_bytes()[0] {
         b'0'..=b'9' | b'+' | b'-' => text.chars().filter(|c| *c != '_').collect(),
         b'.' => text.to_owned(),
         _ => return Ok(text.into()),
     };
 
+    // An integer that does not fit in an `i64` becomes a float.
     if let Some(number) = parse_integer(&digits) {
         return Ok(i64::try_from(number).map_or_else(|_| float(number as f64), Value::from));
     }
 
-    // Rust also parses words such as `+inf`, so check the characters first.
+    // Rust's float parser also accepts words such as `+inf`, which are strings in YAML. So accept
+    // only the characters of a decimal number.
     let is_float = digits.bytes().any(|b| b.is_ascii_digit())
         && digits
             .bytes()
@@ -287,6 +309,8 @@ fn parse_integer(text: &str) -> Option<i128> {
         .find_map(|(prefix, radix)| Some((lower.strip_prefix(prefix)?, *radix)))
         .filter(|(digits, _)| !digits.is_empty())
         .unwrap_or((&lower, 10));
+
+    // `from_str_radix` would accept a second sign.
     if !digits.bytes().all(|b| b.is_ascii_alphanumeric()) {
         return None;
     }

@@ -10,7 +10,8 @@ use serde_json::json;
 use super::java::{self, ResultTable, TableLayout};
 use super::{BROKER, CommandContext, CommandSpec, OptionSpec, required, value};
 
-/// The `-c` option. It includes slaves, because each broker has its own ACL files.
+/// The `-c` option. It selects slaves as well as masters, because each broker has its own ACL
+/// files.
 const CLUSTER: OptionSpec = value('c', "clusterName", "Every broker of this cluster");
 const ACCOUNT: OptionSpec = required('a', "accessKey", "Name of the account");
 
@@ -110,7 +111,8 @@ pub(super) async fn brokers(call: &CommandContext) -> Result<Vec<String>> {
     Ok(addresses)
 }
 
-/// Sends a request to each selected broker, and prints a line with `action` for each success.
+/// Sends a request to each selected broker, and prints `<action> to <address> success.` for each.
+/// Stops at the first failure.
 async fn for_each_broker(
     call: &CommandContext,
     request: RemotingCommand,

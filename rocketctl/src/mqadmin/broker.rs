@@ -239,17 +239,19 @@ async fn show_config(call: CommandContext) -> Result<()> {
     })
 }
 
+/// `updateBrokerConfig`: sets one key on the selected masters. With `--clusterName` and
+/// `--updateAllBroker`, it sets the key on the slaves too.
 async fn update(call: CommandContext) -> Result<()> {
     let changes = BTreeMap::from([(
         call.require("key").to_owned(),
         call.require("value").to_owned(),
     )]);
-    let whole_cluster = if call.get("updateAllBroker").is_some() {
+    let cluster_with_slaves = if call.get("updateAllBroker").is_some() {
         call.get("clusterName")
     } else {
         None
     };
-    let addresses = match whole_cluster {
+    let addresses = match cluster_with_slaves {
         Some(cluster) => replica_groups(&call, cluster)
             .await?
             .into_iter()
@@ -400,6 +402,7 @@ const PROGRESS: TableLayout = TableLayout {
     ],
 };
 
+/// `brokerConsumeStats`: prints the progress of every consumer group in each queue of one broker.
 async fn show_consume_stats(call: CommandContext) -> Result<()> {
     let min_lag: i64 = call.number("level")?.unwrap_or(0);
     let timeout = Duration::from_millis(call.number("timeoutMillis")?.unwrap_or(50_000));
@@ -412,12 +415,16 @@ async fn show_consume_stats(call: CommandContext) -> Result<()> {
     let mut listing = ResultTable::new(&PROGRESS);
     for (group, stats) in report.consume_stats_list.iter().flatten() {
         for (queue, offsets) in stats.iter().flat_map(|stats| stats.offset_table.iter()) {
-            let diff = offsets.broker_offset
+            // Messages that the group's tag filter excludes are not part of its lag.
+            let lag = offsets.broker_offset
                 - offsets.consumer_offset
                 - offsets.filtered_count.unwrap_or(0);
-            if diff < min_lag || offsets.last_timestamp <= 0 {
+            // `last_timestamp` is the store time of the last consumed message, if there is one.
+            let has_consumed = offsets.last_timestamp > 0;
+            if lag < min_lag || !has_consumed {
                 continue;
             }
+
             listing.row([
                 json!(queue.topic),
                 json!(group),
@@ -425,7 +432,7 @@ async fn show_consume_stats(call: CommandContext) -> Result<()> {
                 json!(queue.queue_id),
                 json!(offsets.broker_offset),
                 json!(offsets.consumer_offset),
-                json!(diff),
+                json!(lag),
                 json!(java::seconds(offsets.last_timestamp)),
             ]);
         }
@@ -452,19 +459,23 @@ const RATES: TableLayout = TableLayout {
     ],
 };
 
-/// Sums the statistic `name` for `key` over `masters`. Returns the messages per second and the
-/// number of messages in the last day. A master that fails is reported on standard error and
-/// skipped.
+/// Sums the statistic `stats_name` for `stats_key` over `masters`. Returns the messages per second
+/// and the number of messages in the last day. A master that fails is reported on standard error
+/// and skipped.
 async fn sum_traffic(
     call: &CommandContext,
     masters: &[String],
-    name: &str,
-    key: &str,
+    stats_name: &str,
+    stats_key: &str,
 ) -> (f64, i64) {
     let mut tps = 0.0;
     let mut day_count = 0;
     for address in masters {
-        let stats = match call.admin.broker_stats(address, name, key).await {
+        let stats = match call
+            .admin
+            .broker_stats(address, stats_name, stats_key)
+            .await
+        {
             Ok(stats) => stats,
             Err(error) => {
                 eprintln!("mqadmin: {error}");
@@ -474,7 +485,8 @@ async fn sum_traffic(
 
         tps += stats.stats_minute.tps;
 
-        // Use the longest period that has a count: a recently started broker has none for the day.
+        // Use the longest period whose sum is not zero, because a recently started broker has no
+        // sum for the day yet.
         let sums = [&stats.stats_day, &stats.stats_hour, &stats.stats_minute].map(|item| item.sum);
         day_count += sums.into_iter().find(|sum| *sum != 0).unwrap_or(0);
     }
@@ -501,7 +513,8 @@ async fn show_topic_stats(call: CommandContext) -> Result<()> {
 }
 
 /// Adds the `statsAll` rows of a topic: one for each consumer group, or a single row if the topic
-/// has no consumers.
+/// has no consumers. With `--activeTopic`, rows without any traffic in the last day are left out. A
+/// topic that no longer exists gets no rows.
 async fn add_topic_rows(
     call: &CommandContext,
     topic: &str,
@@ -519,7 +532,8 @@ async fn add_topic_rows(
     let (in_tps, in_day_count) = sum_traffic(call, &masters, "TOPIC_PUT_NUMS", topic).await;
 
     let groups = groups_of(call, &route, topic).await?;
-    if groups.is_empty() && (!only_active || in_day_count > 0) {
+    let shows_topic = !only_active || in_day_count > 0;
+    if groups.is_empty() && shows_topic {
         listing.row([
             json!(topic),
             json!(""),
@@ -535,7 +549,8 @@ async fn add_topic_rows(
         let stats_key = format!("{topic}@{group}");
         let (out_tps, out_day_count) =
             sum_traffic(call, &masters, "GROUP_GET_NUMS", &stats_key).await;
-        if only_active && in_day_count <= 0 && out_day_count <= 0 {
+        let has_traffic = in_day_count > 0 || out_day_count > 0;
+        if only_active && !has_traffic {
             continue;
         }
 

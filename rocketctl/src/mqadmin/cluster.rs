@@ -83,7 +83,8 @@ impl BrokerRuntimeStats {
         self.0.get(key).cloned().unwrap_or(default.to_owned())
     }
 
-    /// The first number of a value. Rates have three: for 10 seconds, one minute and ten minutes.
+    /// The first number in the value of `key`, or 0 if there is none. The value of a rate has three
+    /// numbers: the averages over 10 seconds, one minute and ten minutes.
     fn number(&self, key: &str) -> f64 {
         self.0
             .get(key)
@@ -92,7 +93,8 @@ impl BrokerRuntimeStats {
             .unwrap_or(0.0)
     }
 
-    /// The rate under the key `tps_key`, followed by the queue size and the wait time of each thread pool.
+    /// A cell of a `(LOAD)` column: the rate under `tps_key`, followed by the queue size and the
+    /// wait time of each thread pool in `pools`.
     fn load(&self, tps_key: &str, pools: &[&str]) -> String {
         let pool_loads: Vec<String> = pools
             .iter()
@@ -105,7 +107,7 @@ impl BrokerRuntimeStats {
         format!("{:9.2}({})", self.number(tps_key), pool_loads.join("|"))
     }
 
-    /// The `#Timer(Progress)` column. Its `w` stands for 10,000 messages.
+    /// A cell of the `#Timer(Progress)` column. In it, the unit `w` stands for 10,000 messages.
     fn timer(&self) -> String {
         format!(
             "{}-{}({:.1}w, {:.1}, {:.1})",
@@ -126,7 +128,8 @@ struct ClusterMember {
     address: String,
 }
 
-/// Every broker of `selected_cluster`, or of all clusters if it is `None`.
+/// Lists the masters and slaves of `selected_cluster`, or of all clusters if it is `None`. The
+/// members of one broker group are adjacent. Fails if the selected cluster does not exist.
 fn list_members(info: &ClusterInfo, selected_cluster: Option<&str>) -> Result<Vec<ClusterMember>> {
     if let Some(name) = selected_cluster
         && !info.cluster_addr_table.contains_key(name)
@@ -163,6 +166,8 @@ fn list_members(info: &ClusterInfo, selected_cluster: Option<&str>) -> Result<Ve
     Ok(members)
 }
 
+/// `clusterList`: prints a row for each broker with its load or, with `--moreStats`, its message
+/// totals. If no broker responds, the command fails after it has printed the table.
 async fn list(call: CommandContext) -> Result<()> {
     repeat(call.number("interval")?, async || {
         let cluster_info = call.admin.cluster_info().await?;
@@ -230,6 +235,8 @@ fn load_row(member: &ClusterMember, info: BrokerRuntimeInfo, now_ms: i64) -> [Va
     ]
 }
 
+/// `clusterRT`: sends test messages to each broker group and prints their mean round-trip time,
+/// repeatedly. With `--print true`, each result is a `|`-separated log line instead of a table row.
 async fn measure_round_trips(call: CommandContext) -> Result<()> {
     const HEADING_FORMAT: &str = "%-24s  %-24s  %-4s  %-8s  %-8s";
     const ROW_FORMAT: &str = "%-24s  %-24s  %-8.2f  %-16s  %-16s";
@@ -257,6 +264,8 @@ async fn measure_round_trips(call: CommandContext) -> Result<()> {
     repeat(Some(interval_seconds), async || {
         let info = call.admin.cluster_info().await?;
         let mut members = list_members(&info, call.get("cluster"))?;
+
+        // Measure each broker group once. Its members are adjacent in the list.
         members.dedup_by(|a, b| a.broker_name == b.broker_name);
 
         for ClusterMember {
@@ -265,7 +274,8 @@ async fn measure_round_trips(call: CommandContext) -> Result<()> {
             ..
         } in members
         {
-            // Every broker has a topic with the same name as the broker.
+            // Every broker has a topic with its own name, so messages to that topic reach only this
+            // broker group.
             let (mean_ms, failures) = time_sends(&mut producer, &broker_name, amount, size).await;
             if prints_log_lines {
                 let time = java::seconds(java::parse_time("now")?);

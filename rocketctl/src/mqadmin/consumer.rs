@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::java::{self, ResultTable, TableLayout};
 use super::topic::read_list;
 use super::{
-    BROKER, CLUSTER, CommandContext, CommandSpec, OptionKind, ROUTE_OF, flag, opt, repeat,
+    BROKER, CLUSTER, CommandContext, CommandSpec, OptionKind, ROUTE_TOPIC, flag, opt, repeat,
     required, value,
 };
 
@@ -128,7 +128,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
                 "showClientIP",
                 "true: with the member that reads each queue",
             ),
-            ROUTE_OF,
+            ROUTE_TOPIC,
         ],
         |call| Box::pin(show_progress(call)),
     ),
@@ -229,6 +229,8 @@ fn retry_policy(policy: &Value) -> String {
     )
 }
 
+/// `updateSubGroup`: creates or replaces a consumer group on the selected masters, and prints its
+/// settings. An omitted option gets its default, not the value that the group had before.
 async fn update(call: CommandContext) -> Result<()> {
     let defaults = SubscriptionGroupConfig::new(call.require("groupName"));
     let mut group = SubscriptionGroupConfig {
@@ -259,6 +261,8 @@ async fn update(call: CommandContext) -> Result<()> {
             .with_context(|| format!("--groupRetryPolicy {policy}: expected a JSON object"))?;
     }
 
+    // Each change is `+name=value` or `-name`. The broker interprets the signs, so they stay part
+    // of the names.
     for change in call
         .get("attributes")
         .iter()
@@ -316,6 +320,7 @@ async fn update_list(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
+/// `deleteSubGroup`: deletes a consumer group from one broker, or from all masters of a cluster.
 async fn delete(call: CommandContext) -> Result<()> {
     let group = call.require("groupName");
     let removes_offsets = call.parse_bool("removeOffset").unwrap_or(false);
@@ -350,11 +355,13 @@ async fn delete(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
+/// `getConsumerConfig`: prints the settings of a consumer group for each broker group that has it.
 async fn show_config(call: CommandContext) -> Result<()> {
     let group = call.require("groupName");
     let info = call.admin.cluster_info().await?;
     let mut configs = BTreeMap::new();
     for (name, broker) in &info.broker_addr_table {
+        // Ask the member with the lowest id, which is the master if there is one.
         let address = broker
             .broker_addrs
             .values()
@@ -364,6 +371,7 @@ async fn show_config(call: CommandContext) -> Result<()> {
             configs.insert((broker.cluster.clone(), name.clone()), config);
         }
     }
+
     if configs.is_empty() {
         bail!("no broker has the consumer group {group}");
     }
@@ -429,8 +437,10 @@ const GROUPS: TableLayout = TableLayout {
     ],
 };
 
-/// The offsets of a group. Fails if no broker knows the group, or if the group has no offsets and
-/// is offline or broadcasts.
+/// The offsets of a group, in `topic` or else in all topics.
+///
+/// Fails if no broker knows the group. A result without offsets is returned only for a group that
+/// is online and in clustering mode; for an offline or broadcasting group it is an error.
 pub(super) async fn consume_stats(
     call: &CommandContext,
     group: &str,
@@ -452,6 +462,8 @@ pub(super) async fn consume_stats(
     Ok(stats)
 }
 
+/// `consumerProgress`: prints the offsets and the lag of a group in each queue, followed by the
+/// totals. Without `--groupName`, it prints a summary of all groups instead.
 async fn show_progress(call: CommandContext) -> Result<()> {
     let Some(group) = call.get("groupName") else {
         return show_all_groups(call).await;
@@ -468,10 +480,13 @@ async fn show_progress(call: CommandContext) -> Result<()> {
     let mut total_lag = 0;
     let mut total_inflight = 0;
     for (queue, offsets) in stats.offset_table.iter() {
+        // The lag leaves out the messages that the group's tag filter excludes.
         let lag =
             offsets.broker_offset - offsets.consumer_offset - offsets.filtered_count.unwrap_or(0);
+
+        // In-flight messages have been pulled, but not committed. That range may include filtered
+        // messages, so limit the count to the lag if the broker reports filtering.
         let mut inflight = offsets.pull_offset.unwrap_or_default() - offsets.consumer_offset;
-        // The pulled range may include filtered messages, which the lag leaves out.
         if offsets.filtered_count.is_some() {
             inflight = inflight.min(lag);
         }
@@ -511,7 +526,7 @@ async fn show_progress(call: CommandContext) -> Result<()> {
     })
 }
 
-/// The address of the consumer of each queue.
+/// The IP address of the group member that consumes each queue.
 async fn queue_owners(
     call: &CommandContext,
     group: &str,
@@ -524,6 +539,8 @@ async fn queue_owners(
 
     for member in connection.connection_set {
         let info = running_info(call, group, &member.client_id, false).await?;
+
+        // A client id has the form `<IP address>@<instance name>`.
         let address = member.client_id.split('@').next().unwrap_or_default();
         owners.extend(
             info.mq_table
@@ -597,12 +614,16 @@ pub(super) async fn connection(call: &CommandContext, group: &str) -> Result<Con
         .with_context(|| format!("the consumer group {group} is offline, or no broker knows it"))
 }
 
-/// The connected consumers of a group; `None` if it is offline or no broker knows it. One broker is
-/// enough, because every consumer is connected to all brokers that have the group's retry topic.
+/// The connected consumers of a group; `None` if it is offline or no broker knows it.
+///
+/// Asks the broker given with `--brokerAddr`, or else the brokers of the group's retry topic. The
+/// first response that lists consumers is returned, because every consumer connects to all of those
+/// brokers.
 pub(super) async fn connection_if_online(
     call: &CommandContext,
     group: &str,
 ) -> Result<Option<ConsumerConnection>> {
+    // Not every calling command defines `--brokerAddr`, and `call.get` requires a defined option.
     let brokers = match call.matches.try_get_one::<String>("brokerAddr") {
         Ok(Some(address)) => vec![address.trim().to_owned()],
         _ => {
@@ -629,8 +650,9 @@ pub(super) async fn connection_if_online(
     Ok(None)
 }
 
-/// The report of a consumer about itself. Any broker that the consumer is connected to can forward
-/// the request.
+/// Fetches the report of the consumer `client` about itself, with its thread stacks if `jstack` is
+/// set. A broker forwards the request to the consumer, so the brokers of the group's retry topic
+/// are tried until one succeeds.
 pub(super) async fn running_info(
     call: &CommandContext,
     group: &str,
@@ -690,7 +712,10 @@ fn format_running_info(info: &ConsumerRunningInfo) -> String {
     text
 }
 
-/// The three sections of a consumer's report that have one line for each queue.
+/// Formats the three sections of a consumer's report that have one line for each queue.
+///
+/// The layout is upstream's, in which the topic column of a heading is not always as wide as that
+/// of its rows.
 fn format_queue_sections(info: &ConsumerRunningInfo) -> String {
     let heading = |topic_width: usize, last_title: &str| {
         format!(
@@ -791,39 +816,46 @@ fn property<'a>(info: &'a ConsumerRunningInfo, name: &str) -> &'a str {
 }
 
 /// Describes each queue on which a push consumer is stuck, one line per queue (upstream:
-/// `ConsumerRunningInfo.analyzeProcessQueue`).
+/// `ConsumerRunningInfo.analyzeProcessQueue`). For other consumers the result is empty.
 fn blocked_queues(client: &str, info: &ConsumerRunningInfo, now_ms: i64) -> Vec<String> {
     const MAX_IDLE_MS: i64 = 60_000;
-    if property(info, "PROP_CONSUME_TYPE") != "CONSUME_PASSIVELY" {
+    let is_push_consumer = property(info, "PROP_CONSUME_TYPE") == "CONSUME_PASSIVELY";
+    if !is_push_consumer {
         return Vec::new();
     }
 
     let is_orderly = property(info, "PROP_CONSUMEORDERLY") == "true";
     let mut lines = Vec::new();
     for (queue, state) in info.mq_table.iter() {
-        let name = java::queue(queue);
+        let queue_name = java::queue(queue);
         if !is_orderly {
+            // A concurrent consumer is stuck if it has messages, but has long consumed none.
             let idle_ms = now_ms - state.last_consume_timestamp;
             if idle_ms > MAX_IDLE_MS && state.cached_msg_count > 0 {
                 lines.push(format!(
-                    "{client} {name} can't consume for a while, maybe blocked, {idle_ms}ms"
+                    "{client} {queue_name} can't consume for a while, maybe blocked, {idle_ms}ms"
                 ));
             }
         } else if !state.locked {
+            // An orderly consumer cannot consume until it holds the queue's lock.
             let unlocked_ms = now_ms - state.last_lock_timestamp;
             lines.push(format!(
-                "{client} {name} can't lock for a while, {unlocked_ms}ms"
+                "{client} {queue_name} can't lock for a while, {unlocked_ms}ms"
             ));
         } else if state.droped && state.try_unlock_times > 0 {
+            // The orderly consumer has given up the queue, but cannot release its lock.
             let attempts = state.try_unlock_times;
             lines.push(format!(
-                "{client} {name} unlock {attempts} times, still failed"
+                "{client} {queue_name} unlock {attempts} times, still failed"
             ));
         }
     }
     lines
 }
 
+/// `consumerStatus`: prints the report of the consumer given with `--clientId`. Without that
+/// option, it writes the report of each member to a file, lists the files, and checks the group for
+/// problems.
 async fn show_status(call: CommandContext) -> Result<()> {
     const COLUMNS: &str = "%-10s %-40s %-20s %s";
     let group = call.require("consumerGroup");
@@ -963,14 +995,15 @@ const PRODUCERS: TableLayout = TableLayout {
     ],
 };
 
+/// `producerConnection`: prints the connected members of a producer group.
 async fn show_producers(call: CommandContext) -> Result<()> {
     let group = call.require("producerGroup");
     let topic = call.require("topic");
     let route = call.admin.require_route(topic).await?;
 
     let mut listing = ResultTable::new(&PRODUCERS);
-    // Try one broker after the other, because a new producer may not be connected to all of them
-    // yet.
+    // Show the list of the first broker that has producers of the group. A new producer may not be
+    // connected to all brokers yet.
     for address in route
         .broker_datas
         .iter()
@@ -978,8 +1011,10 @@ async fn show_producers(call: CommandContext) -> Result<()> {
     {
         let connection = match call.admin.producer_connection(&address, group).await {
             Ok(connection) if !connection.connection_set.is_empty() => connection,
+            // An error without a response code means that the request itself failed.
             Err(error) if error.code().is_none() => return Err(error.into()),
-            // A broker that does not know the group responds with an error.
+            // This broker has no producer of the group, which it reports as an error or as an empty
+            // list.
             _ => continue,
         };
 

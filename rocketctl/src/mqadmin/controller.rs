@@ -133,7 +133,8 @@ async fn show_metadata(call: CommandContext) -> Result<()> {
     })
 }
 
-/// The registered groups that `-b` or `-c` selects.
+/// The registered broker groups that `--brokerName` or `--clusterName` selects. Fails if there are
+/// none.
 async fn selected_groups(call: &CommandContext) -> Result<Vec<BrokerData>> {
     let info = call.admin.cluster_info().await?;
     let broker_name = call.get("brokerName");
@@ -156,6 +157,8 @@ async fn selected_groups(call: &CommandContext) -> Result<Vec<BrokerData>> {
     Ok(groups)
 }
 
+/// `getSyncStateSet`: prints the controller's view of each selected broker group: its master, and
+/// which replicas are in sync.
 async fn show_sync_state(call: &CommandContext) -> Result<()> {
     let names = match call.get("brokerName") {
         Some(name) => vec![name.to_owned()],
@@ -222,6 +225,8 @@ struct EpochEntry {
     end_offset: i64,
 }
 
+/// `getBrokerEpoch`: prints the log range of each master epoch, for every member of the selected
+/// broker groups.
 async fn show_epochs(call: &CommandContext) -> Result<()> {
     let groups = selected_groups(call).await?.into_iter();
     let mut caches = BTreeMap::new();

@@ -99,11 +99,14 @@ async fn user_groups(
     Ok(configs)
 }
 
+/// `exportMetadata`: writes the topics and consumer groups of one broker, or of a whole cluster, to
+/// a JSON file.
 async fn export_metadata(call: CommandContext) -> Result<()> {
     let includes_retry_and_dlq = call.has("specialTopic");
     let only_topics = call.has("topic");
     let only_groups = call.has("subscriptionGroup");
 
+    // The export of a single broker has either its topics or its groups.
     if let Some(address) = call.get("brokerAddr") {
         return match (only_topics, only_groups) {
             (true, _) => {
@@ -122,7 +125,8 @@ async fn export_metadata(call: CommandContext) -> Result<()> {
         };
     }
 
-    // Merge the masters' topics and groups, adding up their queue counts.
+    // For a cluster, merge the topics and groups of all masters. Queue counts are added up, and the
+    // other settings are those of the last master.
     let mut all_topics: BTreeMap<String, TopicConfig> = BTreeMap::new();
     let mut all_groups: BTreeMap<String, SubscriptionGroupConfig> = BTreeMap::new();
     for address in call.admin.masters(call.get("clusterName")).await?.values() {
@@ -141,11 +145,14 @@ async fn export_metadata(call: CommandContext) -> Result<()> {
         }
     }
 
+    // With neither option, or with both, the document has both tables.
+    let includes_topics = only_topics || !only_groups;
+    let includes_groups = only_groups || !only_topics;
     let mut document = json!({"exportTime": java::parse_time("now")?});
-    if only_topics || !only_groups {
+    if includes_topics {
         document["topicConfigTable"] = json!(all_topics);
     }
-    if only_groups || !only_topics {
+    if includes_groups {
         document["subscriptionGroupTable"] = json!(all_groups);
     }
 
@@ -157,8 +164,10 @@ async fn export_metadata(call: CommandContext) -> Result<()> {
     write(&call, file_name, &document)
 }
 
+/// `exportConfigs`: writes the main settings of each master, and the number of servers in the
+/// cluster, to `configs.json`.
 async fn export_configs(call: CommandContext) -> Result<()> {
-    const KEYS: [&str; 16] = [
+    const EXPORTED_KEYS: [&str; 16] = [
         "brokerClusterName",
         "brokerId",
         "brokerName",
@@ -182,7 +191,7 @@ async fn export_configs(call: CommandContext) -> Result<()> {
     let mut configs = BTreeMap::new();
     for (name, address) in &masters {
         let mut values = call.admin.broker_config(address).await?.values;
-        values.retain(|key, _| KEYS.contains(&key.as_str()));
+        values.retain(|key, _| EXPORTED_KEYS.contains(&key.as_str()));
         configs.insert(name, values);
     }
 
@@ -204,6 +213,8 @@ async fn export_configs(call: CommandContext) -> Result<()> {
     write(&call, "configs", &value)
 }
 
+/// `exportMetrics`: writes the load and the client versions of each master, and the total traffic
+/// of the cluster, to `metrics.json`.
 async fn export_metrics(call: CommandContext) -> Result<()> {
     let mut report = BTreeMap::new();
     let mut total_rates: BTreeMap<&str, f64> = BTreeMap::new();
@@ -295,6 +306,8 @@ async fn topic_traffic(call: &CommandContext, address: &str, topic: &str) -> Res
         .admin
         .broker_stats(address, "TOPIC_PUT_NUMS", topic)
         .await?;
+
+    // A recently started broker has no sum for the day yet, so fall back to that of the hour.
     let day_count = stats.stats_day.sum.max(stats.stats_hour.sum);
     Ok((stats.stats_minute.tps, day_count))
 }

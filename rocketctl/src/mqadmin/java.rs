@@ -53,7 +53,7 @@ fn padded_cell(value: &Value, flags: &str) -> String {
 /// places of a number.
 fn cell(value: &Value, precision: Option<usize>) -> String {
     match (value, precision) {
-        (Value::String(text), Some(letters)) => text.chars().take(letters).collect(),
+        (Value::String(text), Some(max_chars)) => text.chars().take(max_chars).collect(),
         (Value::String(text), None) => text.clone(),
         (Value::Number(number), Some(digits)) => {
             format!("{:.digits$}", number.as_f64().unwrap_or_default())
@@ -63,11 +63,13 @@ fn cell(value: &Value, precision: Option<usize>) -> String {
     }
 }
 
-/// The columns of a [`ResultTable`]: formats of the heading and of a row, and for each column its
-/// title and its name in JSON.
+/// The formats and the columns of a [`ResultTable`].
 pub(super) struct TableLayout {
+    /// The [`format()`] template of the heading. If it is empty, the table has no heading.
     pub(super) heading_format: &'static str,
+    /// The [`format()`] template of a row.
     pub(super) row_format: &'static str,
+    /// For each column, its title in the heading and its key in JSON.
     pub(super) columns: &'static [(&'static str, &'static str)],
 }
 
@@ -143,12 +145,12 @@ pub(super) fn parse_time(text: &str) -> Result<i64> {
     Ok(zoned.timestamp().as_millisecond() + ms.parse::<i64>().with_context(invalid_time)?)
 }
 
-/// Local time with milliseconds.
+/// Formats a timestamp as local time, with milliseconds.
 pub(super) fn time(ms: i64) -> String {
     local(ms, "%Y-%m-%d %H:%M:%S,%3f")
 }
 
-/// Local time to the second.
+/// Formats a timestamp as local time, without milliseconds.
 pub(super) fn seconds(ms: i64) -> String {
     local(ms, "%Y-%m-%d %H:%M:%S")
 }
@@ -193,7 +195,8 @@ fn permissions(perm: i32) -> String {
     .collect()
 }
 
-/// Upstream's `TopicConfig.toString`.
+/// Upstream's `TopicConfig.toString`. `attributes` is the text between the braces of the attribute
+/// map.
 pub(super) fn topic(topic: &TopicConfig, attributes: &str) -> String {
     format!(
         "TopicConfig [topicName={}, readQueueNums={}, writeQueueNums={}, perm={}, topicFilterType={}, topicSysFlag={}, order={}, attributes={{{attributes}}}]",
@@ -207,7 +210,8 @@ pub(super) fn topic(topic: &TopicConfig, attributes: &str) -> String {
     )
 }
 
-/// Upstream's `MessageExt.toString`. It prints the body as numbers.
+/// Upstream's `MessageExt.toString`, with `id` as the `msgId`. The body is written as a list of
+/// signed bytes.
 pub(super) fn message(message: &MessageExt, broker_name: &str, id: &str) -> String {
     let body: Vec<String> = message
         .body

@@ -1,4 +1,4 @@
-//! Commands for lite topics, with the output of version 5.5.
+//! Commands for lite topics. Their output is that of Apache's `mqadmin` 5.5.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -109,12 +109,12 @@ fn print_heading(format: &str, titles: &str) {
     print_row(format, &titles.split('|').collect());
 }
 
-/// Formats a timestamp as local time, or returns `unknown` if it is not set.
-fn time_or(ms: i64, unknown: &str) -> String {
+/// Formats a timestamp as local time, or returns `placeholder` if the timestamp is not set.
+fn time_or(ms: i64, placeholder: &str) -> String {
     if ms > 0 {
         java::time(ms)
     } else {
-        unknown.to_owned()
+        placeholder.to_owned()
     }
 }
 
@@ -124,6 +124,7 @@ fn list(items: impl IntoIterator<Item = impl Display>) -> String {
     format!("[{}]", items.join(", "))
 }
 
+/// `getBrokerLiteInfo`: prints the counts of lite topics and subscriptions on each selected master.
 async fn show_brokers(call: CommandContext) -> Result<()> {
     const ROW: &str = "%-30s %-17s %-10s %-14s %-20s %-17s %-15s %-18s %-15s";
     let mut responses = BTreeMap::new();
@@ -184,6 +185,8 @@ async fn show_parent_topic(call: CommandContext) -> Result<()> {
     })
 }
 
+/// `getLiteTopicInfo`: prints the offsets and subscribers of a lite topic on each broker of its
+/// parent topic.
 async fn show_lite_topic(call: CommandContext) -> Result<()> {
     const ROW: &str = "%-50.40s %-14s %-14s %-30s %-12s %-18s ";
     let topic = call.require(PARENT.long);
@@ -221,6 +224,8 @@ async fn show_lite_topic(call: CommandContext) -> Result<()> {
     })
 }
 
+/// `getLiteClientInfo`: prints the subscriptions of a lite consumer on each broker of the parent
+/// topic.
 async fn show_client(call: CommandContext) -> Result<()> {
     const ROW: &str = "%-30s %-20s %-30s %-30s ";
     let header = GetLiteClientInfoRequestHeader {
@@ -243,26 +248,31 @@ async fn show_client(call: CommandContext) -> Result<()> {
         );
 
         for (broker, info) in &responses {
+            // A broker that does not know the client reports a count of -1.
             let count = info.lite_topic_count;
+            let is_client_known = count >= 0;
+            let count_cell = if count > 0 {
+                json!(count)
+            } else {
+                json!("N/A")
+            };
             let cells = json!([
                 broker,
-                if count > 0 {
-                    json!(count)
-                } else {
-                    json!("N/A")
-                },
+                count_cell,
                 time_or(info.last_access_time, "N/A"),
                 time_or(info.last_consume_time, "N/A"),
             ]);
             print_row(ROW, &cells);
 
-            if call.has("showDetail") && count >= 0 {
+            if call.has("showDetail") && is_client_known {
                 say!("Lite Topics: {}\n", list(&info.lite_topic_set));
             }
         }
     })
 }
 
+/// `getLiteGroupInfo`: prints the total lag of a group. With `--liteTopic` it also prints the
+/// group's offsets in that lite topic, and otherwise the lite topics that lag most.
 async fn show_group(call: CommandContext) -> Result<()> {
     let topic = call.require(PARENT.long);
     let group = call.require(GROUP.long);
@@ -285,6 +295,9 @@ async fn show_group(call: CommandContext) -> Result<()> {
 
         let total = merge_lite_lag(responses.values());
         let now = jiff::Timestamp::now().as_millisecond();
+
+        // The timestamp is negative if no broker reports an unconsumed message. Show an age of zero
+        // in that case, and also if a broker's clock is ahead.
         let earliest_ms = match total.earliest_unconsumed_timestamp {
             ms if ms > 0 => ms.min(now),
             _ => now,

@@ -17,7 +17,7 @@ use super::consumer::{connection_if_online, running_info};
 use super::java::{self, ResultTable, TableLayout};
 use super::produce::RoundRobinProducer;
 use super::topic::groups_of;
-use super::{CommandContext, CommandSpec, ROUTE_OF, TOPIC, broker, flag, required, value};
+use super::{CommandContext, CommandSpec, ROUTE_TOPIC, TOPIC, broker, flag, required, value};
 use crate::admin::message::value as as_json;
 use crate::message::shown_body;
 
@@ -59,7 +59,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
                 "Without effect: messages go where the topic is",
             ),
             value('f', "bodyFormat", "UTF-8: with the body as text"),
-            ROUTE_OF,
+            ROUTE_TOPIC,
         ],
         |call| Box::pin(query_by_id(call)),
     ),
@@ -72,7 +72,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
             BEGIN,
             END,
             value('m', "maxNum", "At most so many (default: 64)"),
-            ROUTE_OF,
+            ROUTE_TOPIC,
             value(
                 'p',
                 "keyType",
@@ -99,7 +99,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
             value('d', "clientId", "That member"),
             TOPIC,
             flag('a', "showAll", "Every message of this id: a retry keeps it"),
-            ROUTE_OF,
+            ROUTE_TOPIC,
         ],
         |call| Box::pin(query_by_unique_key(call)),
     ),
@@ -221,6 +221,8 @@ async fn track(
         }
         Err(error) => return ("UNKNOWN", Some(format!("{error:#}"))),
     };
+
+    // Like upstream, report a pull consumer as `PULL` without checking its offsets.
     if members.consume_type == ConsumeType::ConsumeActively {
         return ("PULL", None);
     }
@@ -230,9 +232,11 @@ async fn track(
         Err(error) => return ("UNKNOWN", Some(format!("{error:#}"))),
     };
 
-    // A queue id is unique only within a broker, so find the broker by the message's `store_host`.
+    // `track_type` compares the message with the group's offset in its queue. A queue id is unique
+    // only within a broker, so find the name of the broker whose address is the message's
+    // `store_host`.
     let store_host = message.store_host.to_string();
-    let brokers: Vec<&str> = route
+    let broker_names: Vec<&str> = route
         .broker_datas
         .iter()
         .filter(|broker| {
@@ -243,7 +247,7 @@ async fn track(
         })
         .map(|broker| broker.broker_name.as_str())
         .collect();
-    (track_type(message, &brokers, &members, &stats), None)
+    (track_type(message, &broker_names, &members, &stats), None)
 }
 
 /// Which optional lines are printed for a message.
@@ -284,6 +288,8 @@ async fn show(
 }
 
 impl MessagePrintOptions {
+    /// Prints the fields of a message and its `tracks`, which are JSON objects that say whether
+    /// each group has consumed it. Also writes the body to a file, and prints that file's path.
     fn print(&self, message: &MessageExt, tracks: &[Value]) {
         let bracketed = |name| format!("[{}]", property_or_null(message, name));
         let rows = [
@@ -370,11 +376,12 @@ fn require_utf8(charset: Option<&str>) -> Result<()> {
     }
 }
 
-/// The route of the topic, or of the topic that `--cluster` names instead.
+/// The route of `topic`. If the command has the `--cluster` option and it is given, the route of
+/// the topic that it names is used instead.
 async fn route_for(call: &CommandContext, topic: &str) -> Result<TopicRouteData> {
-    let other = call.matches.try_get_one::<String>("cluster").ok().flatten();
-    let routed = other.map_or(topic, |other| other.trim());
-    Ok(call.admin.require_route(routed).await?)
+    let route_topic_option = call.matches.try_get_one::<String>("cluster").ok().flatten();
+    let route_topic = route_topic_option.map_or(topic, |name| name.trim());
+    Ok(call.admin.require_route(route_topic).await?)
 }
 
 async fn query_by_id(call: CommandContext) -> Result<()> {
@@ -424,8 +431,8 @@ async fn resend(call: &CommandContext, messages: &[MessageExt]) -> Result<()> {
     Ok(())
 }
 
-/// Sends stored messages to one consumer, which consumes them at once. The offsets of the group do
-/// not change.
+/// Asks the broker that stores each message to deliver it to the push consumer `client`, which
+/// consumes it at once. Prints the consumer's results. The offsets of the group do not change.
 async fn consume_directly(
     call: &CommandContext,
     route: &TopicRouteData,
@@ -443,13 +450,14 @@ async fn consume_directly(
     }
 
     for message in messages {
-        let host = message.store_host.to_string();
+        // Find the broker group that stored the message, and prefer its current master.
+        let store_host = message.store_host.to_string();
         let broker = route
             .broker_datas
             .iter()
-            .find(|broker| broker.broker_addrs.values().any(|a| *a == host))
-            .with_context(|| format!("{host}, which stored the message, is not there"))?;
-        let address = select_broker_addr(route, &broker.broker_name).unwrap_or(host);
+            .find(|broker| broker.broker_addrs.values().any(|a| *a == store_host))
+            .with_context(|| format!("{store_host}, which stored the message, is not there"))?;
+        let address = select_broker_addr(route, &broker.broker_name).unwrap_or(store_host);
         let result = call
             .admin
             .consume_directly(&address, group, client, message, &broker.broker_name)
@@ -478,7 +486,8 @@ const KEYS: TableLayout = TableLayout {
     ],
 };
 
-/// The [`KEYS`] table of 5.4 and newer. It adds the index key, from which a paged query continues.
+/// The [`KEYS`] table as Apache's tool prints it since 5.4. The extra column has the index key,
+/// which `--lastKey` accepts to continue a paged query.
 const INDEX_KEYS: TableLayout = TableLayout {
     heading_format: "%-50s %4s %40s %s",
     row_format: "%-50s %4d %40d %s",
@@ -490,6 +499,7 @@ const INDEX_KEYS: TableLayout = TableLayout {
     ],
 };
 
+/// `queryMsgByKey`: lists the messages that have a key or, with `--keyType T`, a tag.
 async fn query_by_key(call: CommandContext) -> Result<()> {
     const HOUR_MS: i64 = 3_600_000;
     let topic = call.require("topic");
@@ -510,6 +520,7 @@ async fn query_by_key(call: CommandContext) -> Result<()> {
         ..MessageKeyQuery::new(topic, kind, key, call.number("maxNum")?.unwrap_or(64))
     };
 
+    // Either `--keyType` or `--lastKey` selects the paged query, whose rows include an index key.
     let is_paged = call.get("keyType").is_some() || query.previous_page_last_key.is_some();
     let mut messages = if is_paged {
         query_pages(&call, &route, &query).await?
@@ -524,15 +535,18 @@ async fn query_by_key(call: CommandContext) -> Result<()> {
     let mut listing = ResultTable::new(if is_paged { &INDEX_KEYS } else { &KEYS });
     for message in &messages {
         let id = message.unique_id();
-        let position = message.physical_offset;
-        let queue = json!(message.queue_id);
-        let offset = json!(message.queue_offset);
+        let physical_offset = message.physical_offset;
+        let queue_id = json!(message.queue_id);
+        let queue_offset = json!(message.queue_offset);
         if is_paged {
-            let hour = message.store_timestamp / HOUR_MS * HOUR_MS;
-            let index_key = format!("{hour}@{topic}@{key_type}@{key}@{id}@{position}");
-            listing.row([json!(id), queue, offset, json!(index_key)]);
+            // The user passes this key as `--lastKey` to get the next page. It has upstream's
+            // format, which begins with the store time rounded down to the hour.
+            let hour_start_ms = message.store_timestamp / HOUR_MS * HOUR_MS;
+            let index_key =
+                format!("{hour_start_ms}@{topic}@{key_type}@{key}@{id}@{physical_offset}");
+            listing.row([json!(id), queue_id, queue_offset, json!(index_key)]);
         } else {
-            listing.row([json!(id), queue, offset]);
+            listing.row([json!(id), queue_id, queue_offset]);
         }
     }
 
@@ -617,11 +631,16 @@ async fn query_by_offset(call: CommandContext) -> Result<()> {
 
 const TRACE: &str = "%-10s %-20s %-20s %-20s %-10s %-10s";
 
+/// `queryMsgTraceById`: prints the trace records of a message, first the producers' and then those
+/// of each consumer group.
 async fn query_trace(call: CommandContext) -> Result<()> {
     let topic = call.get("traceTopic").unwrap_or(TRACE_TOPIC);
     let id = call.require("msgId");
     let route = call.admin.require_route(topic).await?;
     let max_count = call.number("maxNum")?.unwrap_or(64);
+
+    // Clients store their trace records as messages in the trace topic, with the ids of the traced
+    // messages as keys.
     let query = MessageKeyQuery::new(topic, MessageKeyKind::Key, id, max_count);
     let mut trace_messages = call.admin.query_topic(&route, &query).await?;
     retain_in_time_range(&call, &mut trace_messages)?;
@@ -632,6 +651,7 @@ async fn query_trace(call: CommandContext) -> Result<()> {
         for record in message.trace_records(id) {
             let kind = match record.trace_type {
                 TraceType::Pub => "Pub",
+                // Only `SubAfter` has the result of a consumption, so `SubBefore` gets no row.
                 TraceType::SubBefore => continue,
                 TraceType::SubAfter => "Sub",
             };
@@ -699,11 +719,14 @@ fn print_trace(producer_rows: &[TraceRow], consumer_rows: &BTreeMap<String, Vec<
 struct QueueReadRange {
     queue: MessageQueue,
     broker_address: String,
+    /// The offset of the next pull.
     start_offset: i64,
     end_offset: i64,
 }
 
 impl QueueReadRange {
+    /// The range between the offsets at `--beginTimestamp` and `--endTimestamp`. Without these
+    /// options, it extends to the queue's minimum and maximum offset.
     async fn new(call: &CommandContext, queue: MessageQueue, address: String) -> Result<Self> {
         let offset_at = |time| {
             call.admin
@@ -735,8 +758,8 @@ impl QueueReadRange {
         })
     }
 
-    /// Pulls up to `max_count` messages and advances `start_offset` past them. Also returns the name of
-    /// upstream's `PullStatus`.
+    /// Pulls up to `max_count` messages and advances `start_offset` past them. Also returns the
+    /// name of upstream's `PullStatus`.
     async fn pull(
         &mut self,
         call: &CommandContext,
@@ -802,10 +825,13 @@ fn message_line(message: &MessageExt, broker_name: &str, prints_body: bool) -> S
     )
 }
 
+/// `printMsg`: prints the messages in all queues of a topic, optionally limited by time and by tag.
 async fn print_topic(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     require_utf8(call.get("charsetName"))?;
     let prints_body = call.parse_bool("printBody").unwrap_or(true);
+
+    // A light queue has no route of its own, so it is read through that of its parent topic.
     let route_topic = call.get("lmqParentTopic").unwrap_or(topic);
     let route = call.admin.require_route(route_topic).await?;
 
@@ -831,6 +857,8 @@ async fn print_topic(call: CommandContext) -> Result<()> {
             } else {
                 values.extend(messages.iter().map(as_json));
             }
+
+            // With these statuses, further pulls would find nothing in this queue.
             if matches!(status, "NO_NEW_MSG" | "OFFSET_ILLEGAL") {
                 break;
             }
@@ -869,6 +897,8 @@ fn print_batch(range: &QueueReadRange, messages: &[MessageExt], status: &str, pr
     }
 }
 
+/// `printMsgByQueue`: reads the messages of one queue, optionally limited by time and by tag. As
+/// text, it prints them only with `--print true`, and their counts by tag with `--calculate true`.
 async fn print_queue(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let broker_name = call.require("brokerName");
@@ -919,6 +949,8 @@ fn count_by_tag(messages: &[MessageExt]) -> Vec<(&str, u64)> {
     ranking
 }
 
+/// `consumeMessage`: prints up to `--MessageNumber` messages of the selected queues, one queue
+/// after the other and oldest first. No group's offsets change.
 async fn consume(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let broker_name = call.get("brokerName");
@@ -952,6 +984,8 @@ async fn consume(call: CommandContext) -> Result<()> {
         }
 
         let mut range = QueueReadRange::new(&call, queue, address).await?;
+
+        // `--offset` implies a single queue, so nothing is left to read if it is past the range.
         if let Some(offset) = offset {
             if offset > range.end_offset {
                 say!(
@@ -962,6 +996,9 @@ async fn consume(call: CommandContext) -> Result<()> {
             }
             range.start_offset = range.start_offset.max(offset);
         }
+
+        // Shorten the range to the number of messages that may still be printed. `consume_range`
+        // includes `end_offset`, hence the `- 1`.
         if range.end_offset - range.start_offset > remaining {
             match queue_id {
                 Some(_) => say!("The oldler {remaining} message will be provided"),
@@ -1007,6 +1044,7 @@ async fn consume_range(call: &CommandContext, mut range: QueueReadRange) -> Resu
     Ok(message_count)
 }
 
+/// `queryCq`: prints `--count` entries of a ConsumeQueue, beginning at the queue offset `--index`.
 async fn query_consume_queue_entries(call: CommandContext) -> Result<()> {
     const LINE: &str = "======================================";
     let topic = call.require("topic");
@@ -1014,7 +1052,7 @@ async fn query_consume_queue_entries(call: CommandContext) -> Result<()> {
         Some(address) => address.to_owned(),
         None => broker::master_of(&call, topic).await?,
     };
-    let index: i64 = call.require_number("index")?;
+    let first_index: i64 = call.require_number("index")?;
     let queue_id = call.require_number("queue")?;
     let count = call.number("count")?.unwrap_or(10);
 
@@ -1024,7 +1062,7 @@ async fn query_consume_queue_entries(call: CommandContext) -> Result<()> {
             &address,
             topic,
             queue_id,
-            index,
+            first_index,
             count,
             call.get("consumer"),
         )
@@ -1044,7 +1082,7 @@ async fn query_consume_queue_entries(call: CommandContext) -> Result<()> {
         }
 
         say!("Queue data: \nmax: {}, min: {}\n{LINE}", response.max_queue_index, response.min_queue_index);
-        for (index, entry) in (index..).zip(response.queue_data.iter().flatten()) {
+        for (index, entry) in (first_index..).zip(response.queue_data.iter().flatten()) {
             let text = |value: &Option<String>| value.clone().unwrap_or("null".to_owned());
             say!("idx: {index}");
             say!(

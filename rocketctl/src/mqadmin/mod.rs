@@ -44,13 +44,13 @@ struct CommandSpec {
     options: &'static [OptionSpec],
     /// Long names of options of which at least one must be given.
     requires_one_of: &'static [&'static str],
-    /// The command has a result that `--output json` can show.
+    /// Whether the command has a result that `--output json` can show.
     has_json_output: bool,
     run: fn(CommandContext) -> CommandFuture,
 }
 
 impl CommandSpec {
-    /// A command that changes something.
+    /// A command that prints only text. Most such commands change something.
     const fn action(
         name: &'static str,
         about: &'static str,
@@ -67,7 +67,7 @@ impl CommandSpec {
         }
     }
 
-    /// A command that shows something.
+    /// A command whose result can also be printed as JSON or YAML, with `--output`.
     const fn query(
         name: &'static str,
         about: &'static str,
@@ -134,15 +134,16 @@ const fn opt(
 const BROKER: OptionSpec = value('b', "brokerAddr", "Broker address, host:port");
 const CLUSTER: OptionSpec = value('c', "clusterName", "Every master of this cluster");
 const TOPIC: OptionSpec = required('t', "topic", "Topic name");
-/// The `-c` option that names another topic whose route is used. Light queues (of rocketmq-mqtt)
-/// need it, because they have no route of their own.
-const ROUTE_OF: OptionSpec = value(
+/// The `-c` option of commands that can look up their brokers in the route of another topic. Light
+/// queues (of rocketmq-mqtt) need this option, because they have no route of their own.
+const ROUTE_TOPIC: OptionSpec = value(
     'c',
     "cluster",
     "Another topic, or the cluster's name, whose route is taken",
 );
 
-/// Commands of Apache's tool that are not included, with the reason.
+/// The commands of Apache's tool that are not included, as pairs of a reason and the commands to
+/// which it applies.
 const UNSUPPORTED_COMMANDS: [(&str, &[&str]); 6] = [
     (
         "static topics are created with Apache's mqadmin, and cannot be remapped",
@@ -266,14 +267,18 @@ impl CommandContext {
     }
 }
 
-/// Runs a command once, or repeatedly with a pause of some seconds.
-async fn repeat(seconds: Option<u64>, mut run_once: impl AsyncFnMut() -> Result<()>) -> Result<()> {
+/// Runs a command repeatedly with a pause of `interval_seconds`, until it fails. Without an
+/// interval, runs it once.
+async fn repeat(
+    interval_seconds: Option<u64>,
+    mut run_once: impl AsyncFnMut() -> Result<()>,
+) -> Result<()> {
     loop {
         run_once().await?;
-        let Some(seconds) = seconds else {
+        let Some(interval_seconds) = interval_seconds else {
             return Ok(());
         };
-        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        tokio::time::sleep(Duration::from_secs(interval_seconds)).await;
     }
 }
 
@@ -315,7 +320,8 @@ fn usage(command: &CommandSpec) -> String {
     usage
 }
 
-/// Builds the clap parser of a command.
+/// Builds the clap parser of a command: its own options, `--output` if it supports JSON, and the
+/// rule that one of `requires_one_of` must be given.
 fn subcommand(command: &CommandSpec) -> clap::Command {
     let mut parser = clap::Command::new(command.name)
         .about(command.about)
@@ -327,7 +333,8 @@ fn subcommand(command: &CommandSpec) -> clap::Command {
             .value_parser(clap::builder::EnumValueParser::<OutputFormat>::new())
             .default_value("table")
             .help("How the result is shown");
-        // Some commands of Apache's tool use `-o` for another option.
+        // Offer `-o` for `--output` only if the command does not use `-o` for one of Apache's
+        // options.
         let is_short_taken = command
             .options
             .iter()
@@ -362,8 +369,11 @@ fn subcommand(command: &CommandSpec) -> clap::Command {
     parser
 }
 
-/// Rewrites a command line for clap. Apache's tool ignores the case of a command's name, and
-/// accepts long options with one dash.
+/// Rewrites the spellings that Apache's tool accepts into those that clap accepts: a command name
+/// in any case, `-bn`, and long options with one dash.
+///
+/// `args` consists of the program's name, the command and its options. If the command is unknown,
+/// `args` is returned unchanged.
 fn normalize_args(args: &[OsString]) -> Vec<OsString> {
     let mut args = args.to_vec();
     let Some(command) = args
@@ -380,19 +390,20 @@ fn normalize_args(args: &[OsString]) -> Vec<OsString> {
         .iter()
         .any(|o| o.long == "brokerName" && o.short.is_none());
     for arg in &mut args[2..] {
-        // `-bn` is the only short option with two letters, which clap does not support.
+        // Apache's short option `-bn` has two letters, which clap does not support.
         if accepts_bn && arg == "-bn" {
             *arg = "--brokerName".into();
         }
 
-        let long = arg.to_str().and_then(|text| {
+        // Add the second dash to `-name` or `-name=value`, if `name` is a long option.
+        let with_two_dashes = arg.to_str().and_then(|text| {
             let name = text.strip_prefix('-')?.split('=').next()?;
             let is_long_option =
                 name == "namesrvAddr" || command.options.iter().any(|o| o.long == name);
             (name.len() > 1 && is_long_option).then(|| format!("-{text}"))
         });
-        if let Some(long) = long {
-            *arg = long.into();
+        if let Some(with_two_dashes) = with_two_dashes {
+            *arg = with_two_dashes.into();
         }
     }
     args
@@ -437,12 +448,14 @@ fn unsupported_reason(command_name: &str) -> Option<&'static str> {
         .map(|(reason, _)| *reason)
 }
 
+/// Connects to the cluster and runs a parsed command.
 pub(crate) fn run(line: ParsedCommand) -> Result<()> {
     let ParsedCommand { command, matches } = line;
     let global = GlobalArgs::from_arg_matches(&matches)?;
-    crate::client::connect_as(global.identity()?);
+    crate::client::connect_as(global.credential_sources()?);
 
-    // Commands for a single broker need no name server, so an error here is not returned yet.
+    // Commands for a single broker need no name server. So if none is known, keep the error until
+    // it is clear whether the command needs one.
     let name_servers = global.name_servers();
 
     let output = if command.has_json_output {
@@ -452,6 +465,8 @@ pub(crate) fn run(line: ParsedCommand) -> Result<()> {
     };
 
     let result = crate::client::block_on(async {
+        // The client's credentials depend on which cluster it talks to. Identify the cluster by the
+        // broker or controller that the options name, or else by the name servers.
         let server = [BROKER.long, controller::CONTROLLER.long]
             .into_iter()
             .find_map(|option| matches.try_get_one::<String>(option).ok().flatten());
@@ -466,7 +481,8 @@ pub(crate) fn run(line: ParsedCommand) -> Result<()> {
         .await
     });
 
-    // If the command did need a name server, return the error that says how to specify one.
+    // If the command failed for lack of a name server, return the error that was kept above,
+    // because it says how to specify one.
     let lacked_name_server = result.as_ref().is_err_and(|error| {
         matches!(
             error.downcast_ref::<AdminError>(),
@@ -509,7 +525,7 @@ mod tests {
         );
         assert!(parsed("mqadmin sendMessage -t T -p -1").is_ok());
 
-        // `-o` is the option of Apache's command here.
+        // This command uses `-o` for one of Apache's options, not for `--output`.
         let own =
             parsed("mqadmin resetOffsetByTime -g G -t T -s now -b b:1 -q 0 -o 7 --output json");
         assert_eq!(

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::consumer::consume_stats;
 use super::java::{self, ResultTable, TableLayout};
-use super::{CommandContext, CommandSpec, ROUTE_OF, TOPIC, required, value};
+use super::{CommandContext, CommandSpec, ROUTE_TOPIC, TOPIC, required, value};
 
 const GROUP: super::OptionSpec = required('g', "group", "Consumer group");
 const FORCE: super::OptionSpec = value(
@@ -28,7 +28,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
                 "now, milliseconds since 1970, or yyyy-MM-dd#HH:mm:ss:SSS",
             ),
             FORCE,
-            ROUTE_OF,
+            ROUTE_TOPIC,
             value('b', "broker", "Only on this broker, host:port"),
             value('q', "queue", "Only this queue of that broker"),
             value(
@@ -42,7 +42,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec::query(
         "skipAccumulatedMessage",
         "Lets a consumer group go on with what comes next",
-        &[GROUP, TOPIC, FORCE, ROUTE_OF],
+        &[GROUP, TOPIC, FORCE, ROUTE_TOPIC],
         |call| Box::pin(skip(call)),
     ),
     CommandSpec::action(
@@ -99,8 +99,12 @@ const RESET: TableLayout = offline_layout!("#resetOffset");
 /// The table of `skipAccumulatedMessage` for an offline group.
 const SKIPPED: TableLayout = offline_layout!("#rollbackOffset");
 
-/// Resets the offsets of a group. Returns the table of new offsets, and whether the brokers
-/// performed the reset. If this tool had to commit the offsets, the table has `offline_layout`.
+/// Resets the offsets of a group to `target`. Returns the table of new offsets, and whether the
+/// brokers performed the reset.
+///
+/// Older brokers do not reset an offline group, so the admin client commits the offsets itself. If
+/// it did so for all queues, the table has `offline_layout`, which also shows the old offsets.
+/// Otherwise it has the layout [`BROKER_RESET`].
 async fn reset(
     call: &CommandContext,
     target: OffsetResetTarget,
@@ -110,8 +114,12 @@ async fn reset(
     let topic = call.require("topic");
     let force = call.parse_bool("force").unwrap_or(true);
 
+    // `--cluster` names another topic whose route is used.
     let route_topic = call.get("cluster").unwrap_or(topic);
     let mut route = call.admin.require_route(route_topic).await?;
+
+    // Keep only the broker given with `--broker`. `skipAccumulatedMessage` does not define that
+    // option, which makes the lookup fail.
     if let Ok(Some(selected_address)) = call.matches.try_get_one::<String>("broker") {
         let addresses = route_brokers(&route);
         route
@@ -122,17 +130,18 @@ async fn reset(
         bail!("no broker with the topic {topic} can be asked");
     }
 
-    let mut queues = Vec::new();
+    let mut queue_resets = Vec::new();
     for (_, outcome) in call
         .admin
         .reset_offsets(&route, group, topic, target, force)
         .await
     {
-        queues.extend(outcome?);
+        queue_resets.extend(outcome?);
     }
 
-    let is_reset_by_broker = queues.is_empty()
-        || queues
+    // Only a queue that the admin client reset itself has `offline_old_and_target_offsets`.
+    let is_reset_by_broker = queue_resets.is_empty()
+        || queue_resets
             .iter()
             .any(|reset| reset.offline_old_and_target_offsets.is_none());
     let mut listing = ResultTable::new(if is_reset_by_broker {
@@ -140,24 +149,26 @@ async fn reset(
     } else {
         offline_layout
     });
-    for reset in queues {
-        let name = json!(reset.queue.broker_name);
-        let id = json!(reset.queue.queue_id);
+    for reset in queue_resets {
+        let broker_name = json!(reset.queue.broker_name);
+        let queue_id = json!(reset.queue.queue_id);
         match reset.offline_old_and_target_offsets {
             Some((old, target_offset)) if !is_reset_by_broker => listing.row([
-                name,
-                id,
+                broker_name,
+                queue_id,
                 json!(old.broker_offset),
                 json!(old.consumer_offset),
                 json!(target_offset),
                 json!(reset.new_consumer_offset),
             ]),
-            _ => listing.row([name, id, json!(reset.new_consumer_offset)]),
+            _ => listing.row([broker_name, queue_id, json!(reset.new_consumer_offset)]),
         }
     }
     Ok((listing, is_reset_by_broker))
 }
 
+/// `resetOffsetByTime`: resets a group to the offsets at `--timestamp`, in all queues of a topic or
+/// in the one given with `--queue`.
 async fn reset_by_time(call: CommandContext) -> Result<()> {
     let group = call.require("group");
     let topic = call.require("topic");
@@ -172,6 +183,7 @@ async fn reset_by_time(call: CommandContext) -> Result<()> {
         bail!("--offset is one of a single queue: give --broker and --queue, too");
     }
 
+    // As in Apache's tool, the timestamp -1 stands for the end of the queues.
     let target = match time_ms {
         -1 => OffsetResetTarget::End,
         ms => OffsetResetTarget::Time(ms),
@@ -222,12 +234,14 @@ async fn skip(call: CommandContext) -> Result<()> {
     call.show(&listing)
 }
 
+/// `cloneGroupOffset`: copies the committed offsets in one topic from one group to another.
 async fn copy(call: CommandContext) -> Result<()> {
     let source_group = call.require("srcGroup");
     let target_group = call.require("destGroup");
     let topic = call.require("topic");
 
-    // A group gets its retry topic when its first consumer connects.
+    // A group gets its retry topic when its first consumer connects, so a missing retry topic means
+    // that the source group was never used.
     call.admin
         .require_route(&format!("%RETRY%{source_group}"))
         .await
@@ -235,6 +249,8 @@ async fn copy(call: CommandContext) -> Result<()> {
 
     let route = call.admin.require_route(topic).await?;
     let stats = consume_stats(&call, source_group, Some(topic)).await?;
+
+    // A negative offset means that the group has committed nothing in that queue.
     let committed_offsets: Vec<_> = stats
         .offset_table
         .iter()

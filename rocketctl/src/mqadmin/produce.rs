@@ -77,8 +77,8 @@ impl RoundRobinProducer {
         }
     }
 
-    /// Sends a message to the topic's next queue. Returns that queue, the message's unique id and the
-    /// broker's response.
+    /// Sends a message to the topic's next queue. Returns that queue, the message's unique id and
+    /// the broker's response.
     pub(super) async fn send(
         &mut self,
         topic: &str,
@@ -96,7 +96,8 @@ impl RoundRobinProducer {
         Ok((queue, id, result))
     }
 
-    /// Sends a stored message again, with the same properties.
+    /// Sends a stored message again, with the same properties, to the next queue of its topic.
+    /// Returns that queue, the message's unique id and the broker's response.
     pub(super) async fn resend(
         &mut self,
         message: &MessageExt,
@@ -120,6 +121,7 @@ impl RoundRobinProducer {
         .await?;
         self.sent_count += 1;
 
+        // The copy keeps the unique id. A message without one is identified by its offset id.
         let id = message
             .properties
             .get("UNIQ_KEY")
@@ -172,6 +174,7 @@ const SENT: TableLayout = TableLayout {
     ],
 };
 
+/// `sendMessage`: sends one message and prints the result.
 async fn send(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let broker = call.get("broker");
@@ -211,7 +214,7 @@ async fn choose_queue(
     broker: Option<&str>,
     queue_id: Option<i32>,
 ) -> Result<(MessageQueue, String)> {
-    // A queue that the user names is used even if it is read-only.
+    // If the user names a queue, use it without checking that it is writable.
     if let (Some(name), Some(id)) = (broker, queue_id) {
         let route = call.admin.require_route(topic).await?;
         let address = select_broker_addr(&route, name)
@@ -254,6 +257,8 @@ async fn measure_broker(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
+/// `checkMsgSendRT`: sends messages to the queues of a topic in turn. Prints the round-trip time of
+/// each message, and then the average.
 async fn measure_round_trips(call: CommandContext) -> Result<()> {
     const COLUMNS: &str = "%-32s  %-4s  %-20s    %s";
     let topic = call.require("topic");

@@ -12,7 +12,9 @@ use protocol::constants::{MASTER_ID, ORDER_TOPIC_CONFIG};
 use serde_json::json;
 
 use super::java::{self, ResultTable, TableLayout};
-use super::{BROKER, CLUSTER, CommandContext, CommandSpec, ROUTE_OF, TOPIC, flag, required, value};
+use super::{
+    BROKER, CLUSTER, CommandContext, CommandSpec, ROUTE_TOPIC, TOPIC, flag, required, value,
+};
 use crate::message::allocate;
 
 pub(super) const COMMANDS: &[CommandSpec] = &[
@@ -88,7 +90,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec::query(
         "topicStatus",
         "First and last offset of each queue, and the time of the last message",
-        &[TOPIC, ROUTE_OF],
+        &[TOPIC, ROUTE_TOPIC],
         |call| Box::pin(show_status(call)),
     ),
     CommandSpec::query(
@@ -128,7 +130,11 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     ),
 ];
 
+/// `updateTopic`: creates or changes a topic on one broker, or on all masters of a cluster, and
+/// prints its settings.
 async fn update(call: CommandContext) -> Result<()> {
+    const UNIT_FLAG: i32 = 1;
+    const UNIT_SUB_FLAG: i32 = 2;
     let masters = call.masters("brokerAddr", "clusterName").await?;
     let flag_bit = |option, bit| {
         if call.parse_bool(option) == Some(true) {
@@ -143,12 +149,16 @@ async fn update(call: CommandContext) -> Result<()> {
         write_queue_nums: call.number("writeQueueNums")?.unwrap_or(8),
         perm: call.number("perm")?.unwrap_or(PERM_READ | PERM_WRITE),
         order: call.parse_bool("order") == Some(true),
-        topic_sys_flag: flag_bit("unit", 1) | flag_bit("hasUnitSub", 2),
+        topic_sys_flag: flag_bit("unit", UNIT_FLAG) | flag_bit("hasUnitSub", UNIT_SUB_FLAG),
         ..TopicConfig::default()
     };
 
     let attributes = call.get("attributes");
     let broker = call.get("brokerAddr");
+
+    // For an ordered topic, `apply_topic` also writes the queue count of each broker to the name
+    // servers, and returns these `orderConf` entries. A change of one broker keeps the entries of
+    // the others, whereas a change of the cluster replaces all entries.
     let (order_conf_mode, scope) = match broker {
         Some(_) => (OrderConfUpdateMode::Merge, "broker"),
         None => (OrderConfUpdateMode::Replace, "cluster"),
@@ -159,8 +169,8 @@ async fn update(call: CommandContext) -> Result<()> {
         .await
         .into_result()?;
 
-    // Apache's tool prints these lines before the orderConf for a cluster, but after it for a
-    // broker.
+    // Follow the order of Apache's tool: the "create topic" lines come before the `orderConf` line
+    // for a cluster, but after it for a single broker.
     let print_created = |address: &str| say!("create topic to {address} success.");
     if broker.is_none() {
         masters.iter().for_each(|address| print_created(address));
@@ -172,7 +182,7 @@ async fn update(call: CommandContext) -> Result<()> {
         print_created(address);
     }
 
-    // A removal such as `-c` is printed as `-c=`.
+    // Print the attribute changes as a Java map, in which a removal such as `-c` appears as `-c=`.
     let changes: Vec<String> = attributes
         .iter()
         .flat_map(|changes| changes.split(','))
@@ -223,42 +233,47 @@ async fn delete(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
+/// `updateTopicPerm`: changes the permission of a topic on one broker, or on all masters of a
+/// cluster that have the topic.
 async fn update_perm(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let perm: i32 = call.require_number("perm")?;
     let route = call.admin.require_route(topic).await?;
-    let broker = call.get("brokerAddr");
+    let single_broker = call.get("brokerAddr");
 
     for address in call.masters("brokerAddr", "clusterName").await? {
-        let queues = route
+        let queue_data = route
             .broker_datas
             .iter()
             .find(|data| data.broker_addrs.get(&MASTER_ID) == Some(&address))
             .and_then(|data| queues_on(&route, &data.broker_name));
-        let Some(queues) = queues else {
-            // With `--clusterName`, some of the masters may not have the topic.
-            if broker.is_none() {
+        let Some(queue_data) = queue_data else {
+            // With `--clusterName`, skip the masters that do not have the topic. With
+            // `--brokerAddr`, the named broker must have it.
+            if single_broker.is_none() {
                 continue;
             }
             bail!("{address} is no master with the topic {topic}");
         };
-        if broker.is_some() && queues.perm == perm {
+
+        if single_broker.is_some() && queue_data.perm == perm {
             say!("new perm equals to the old one!");
             return Ok(());
         }
 
+        // The request replaces the topic's settings, so repeat those that the route contains.
         let config = TopicConfig {
-            read_queue_nums: queues.read_queue_nums,
-            write_queue_nums: queues.write_queue_nums,
-            topic_sys_flag: queues.topic_sys_flag,
+            topic_sys_flag: queue_data.topic_sys_flag,
+            read_queue_nums: queue_data.read_queue_nums,
+            write_queue_nums: queue_data.write_queue_nums,
             ..TopicConfig::new(topic, 0, perm)
         };
         call.admin.create_topic(&address, &config).await?;
         say!(
             "update topic perm from {} to {perm} in {address} success.",
-            queues.perm
+            queue_data.perm
         );
-        if broker.is_some() {
+        if single_broker.is_some() {
             say!("{}.", java::topic(&config, ""));
         }
     }
@@ -286,6 +301,8 @@ const ROUTE: TableLayout = TableLayout {
     ],
 };
 
+/// `topicRoute`: prints the route of a topic as JSON or YAML. With `--list`, it prints a table with
+/// a row for each broker group and a row of totals.
 async fn show_route(call: CommandContext) -> Result<()> {
     let route = call.admin.require_route(call.require("topic")).await?;
     if !call.has("list") {
@@ -316,20 +333,20 @@ async fn show_route(call: CommandContext) -> Result<()> {
     call.output.show(&listing.json(), || {
         crate::output::print(&listing.text());
         say!("{}", "-".repeat(158));
-        let names: BTreeSet<&str> = route
+        let broker_names: BTreeSet<&str> = route
             .queue_datas
             .iter()
             .map(|q| q.broker_name.as_str())
             .collect();
-        let total = [
+        let total_row = [
             json!("Total:"),
-            json!(names.len()),
+            json!(broker_names.len()),
             json!(""),
             json!(read_total),
             json!(write_total),
             json!(""),
         ];
-        say!("{}", java::format(ROUTE.row_format, &total));
+        say!("{}", java::format(ROUTE.row_format, &total_row));
     })
 }
 
@@ -345,8 +362,11 @@ const STATUS: TableLayout = TableLayout {
     ],
 };
 
+/// `topicStatus`: prints the offset range of each queue of a topic, and the topic's put rate.
 async fn show_status(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
+
+    // `--cluster` names another topic whose route is used.
     let route = call
         .admin
         .require_route(call.get("cluster").unwrap_or(topic))
@@ -404,7 +424,7 @@ async fn show_clusters(call: CommandContext) -> Result<()> {
         .show(&names, || names.iter().for_each(|name| say!("{name}")))
 }
 
-const USED: TableLayout = TableLayout {
+const TOPIC_CONSUMERS: TableLayout = TableLayout {
     heading_format: "%-20s  %-48s  %-48s",
     row_format: "%-20.20s  %-64.64s  %-64.64s",
     columns: &[
@@ -414,7 +434,8 @@ const USED: TableLayout = TableLayout {
     ],
 };
 
-/// The consumer groups that have consumed a topic.
+/// The consumer groups that have consumed a topic, according to one broker of its route. The set is
+/// empty if the route has no broker.
 pub(super) async fn groups_of(
     call: &CommandContext,
     route: &TopicRouteData,
@@ -448,9 +469,9 @@ async fn list(call: CommandContext) -> Result<()> {
             .show(&topics, || topics.iter().for_each(|topic| say!("{topic}")));
     }
 
-    let mut listing = ResultTable::new(&USED);
+    let mut listing = ResultTable::new(&TOPIC_CONSUMERS);
     for topic in topics.iter().filter(|topic| !is_retry_or_dlq(topic)) {
-        // The topic may have been deleted meanwhile.
+        // A topic that was deleted after it was listed has no route, and gets empty cells.
         let route = call.admin.topic_route(topic).await?.unwrap_or_default();
         let cluster = clusters_of(&route)
             .first()

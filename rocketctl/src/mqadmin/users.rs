@@ -8,8 +8,8 @@ use super::accounts::brokers;
 use super::java::{ResultTable, TableLayout};
 use super::{BROKER, CLUSTER, CommandContext, CommandSpec, OptionSpec, required, value};
 
-/// The `-c` option of commands that make changes. It includes slaves, because Apache's slaves keep
-/// their own users.
+/// The `-c` option of commands that make changes. It selects slaves as well as masters, because
+/// Apache's slaves keep their own users.
 const EVERY_BROKER: OptionSpec = value('c', "clusterName", "Every broker of this cluster");
 const USER: OptionSpec = required('u', "username", "Name of the user");
 const TYPE: OptionSpec = value('t', "userType", "Super, or Normal (the default)");

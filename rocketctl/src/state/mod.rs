@@ -76,7 +76,8 @@ impl LocalClustersRootDir {
         for namespace in subdirectories(&self.0).with_context(|| cannot_read(&self.0))? {
             let path = self.0.join(&namespace);
             let names = match subdirectories(&path) {
-                // For example `lost+found`, if the data directory is a mounted volume.
+                // Skip a directory that belongs to someone else, such as `lost+found` on a mounted
+                // volume.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => continue,
                 names => names.with_context(|| cannot_read(&path))?,
             };
@@ -144,7 +145,7 @@ impl LocalClusterDir {
         self.path.join("logs")
     }
 
-    /// The name as the user writes it.
+    /// The name as the user writes it: `namespace/name`, or only `name` in the default namespace.
     pub(crate) fn title(&self) -> String {
         if self.namespace == "default" {
             self.name.clone()
@@ -175,7 +176,8 @@ impl LocalClusterDir {
         self.path.join("lock").exists() && matches!(self.lock(), Ok(None))
     }
 
-    /// The last state that the supervisor wrote; `None` if there is none yet.
+    /// The last state that the supervisor wrote; `None` if there is none yet, or if it cannot be
+    /// read.
     pub(crate) fn state(&self) -> Option<LocalClusterState> {
         serde_json::from_slice(&std::fs::read(self.path.join("state.json")).ok()?).ok()
     }
@@ -184,8 +186,8 @@ impl LocalClusterDir {
         self.replace("state.json", &serde_json::to_vec_pretty(state)?)
     }
 
-    /// The existing broker groups by number, each with the reason why it accepts no messages, if
-    /// any.
+    /// The existing broker groups by number, or `None` if they have not been stored yet. The value
+    /// of a group is the reason why it is closed to new messages, or `None` if it is open.
     pub(crate) fn groups(&self) -> Result<Option<BTreeMap<i32, Option<BrokerGroupCloseReason>>>> {
         self.read_json("groups.json")
     }

@@ -8,15 +8,15 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 
-/// Highest last octet of a pod's address. On a single address there are fewer pods, because the
-/// ports run out.
+/// The highest last octet of a pod's address, and thus the highest slot in a cluster's own /24
+/// network.
 const LAST_HOST: u8 = 254;
 /// The slot of the first name server. Brokers begin at a higher slot, so that additional name
 /// servers get slots next to the first.
 pub(crate) const FIRST_NAME_SERVER: u8 = 1;
 /// The slot of the first broker.
 pub(crate) const FIRST_BROKER: u8 = 11;
-/// Ports of a broker: clients, VIP channel port, replication, probes, elections.
+/// The ports of a broker, in this order: clients, VIP channel, replication, probes, elections.
 const BROKER_PORTS: [u16; 5] = [10_911, 10_909, 10_912, 10_913, 40_911];
 /// The first port for clusters that share a single address. Each cluster gets a block of ports, and
 /// each pod ten ports of that block.
@@ -80,7 +80,9 @@ impl PodAddressAllocator {
         }
     }
 
-    /// The port on which a pod really listens, for the `index`th port of its container.
+    /// The port on which the pod in `slot` listens for the `index`th port of its container. In the
+    /// cluster's own network this is `standard_port`, and on a shared address it is one of the
+    /// slot's ports.
     pub(crate) fn port(&self, slot: u8, index: usize, standard_port: u16) -> u16 {
         match self.network {
             LoopbackNetwork::Own { .. } => standard_port,
@@ -96,10 +98,11 @@ pub(crate) fn has_loopback_range() -> bool {
     TcpListener::bind((Ipv4Addr::new(127, 0, 0, 2), 0)).is_ok()
 }
 
-/// Finds a network that is not in `used_networks` and on which nothing listens.
+/// Finds a network that is not in `used_networks`, and in which `can_bind` accepts the addresses of
+/// the first name server and the first broker.
 ///
-/// With the same `seed`, the networks are tried in the same order. `has_many_addresses` is the
-/// result of [`has_loopback_range`].
+/// A /24 network is preferred if `has_many_addresses`, the result of [`has_loopback_range`], is
+/// set. With the same `seed`, these networks are tried in the same order.
 pub(crate) fn choose(
     seed: &str,
     used_networks: &BTreeSet<LoopbackNetwork>,
@@ -114,8 +117,9 @@ pub(crate) fn choose(
         return Ok(network);
     }
 
-    // The system has a single loopback address, or a program listens on a standard port at every
-    // address (for example a RocketMQ that is already running).
+    // Fall back to a block of ports on 127.0.0.1. Either the system has a single loopback address,
+    // or a program listens on a standard port at every address (for example a RocketMQ that is
+    // already running).
     let shared_network = (FIRST_PORT..u16::MAX - PORTS_PER_CLUSTER)
         .step_by(usize::from(PORTS_PER_CLUSTER))
         .map(|first_port| LoopbackNetwork::Shared { first_port })
@@ -128,10 +132,12 @@ pub(crate) fn choose(
 
 /// All usable /24 networks, beginning with one that depends only on `seed`.
 fn own_networks(seed: &str) -> impl Iterator<Item = LoopbackNetwork> {
-    // 127.0 is used by many programs, and 127.255 contains the broadcast address.
+    // The second octet ranges from 1 to 254: many programs use 127.0.x.x, and 127.255.x.x contains
+    // the broadcast address.
     const NETWORK_COUNT: u32 = 254 * 256;
 
-    // FNV-1a: different clusters begin at different networks, but each always at the same one.
+    // Hash the seed with FNV-1a, so that different clusters begin at different networks, but each
+    // cluster always at the same one.
     let hash = seed.bytes().fold(0x811c_9dc5_u32, |hash, byte| {
         (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
     });

@@ -69,6 +69,7 @@ struct LocalSecretStore<'a> {
 }
 
 impl LocalSecretStore<'_> {
+    /// Returns a Secret from the manifest, or else from disk; `None` if it exists in neither.
     fn read(&self, name: &str) -> Result<Option<SecretData>> {
         if let Some(provided) = self.from_manifest.get(name) {
             return Ok(Some(provided.clone()));
@@ -127,7 +128,8 @@ impl LocalSecretStore<'_> {
         self.keep(name, data)
     }
 
-    /// Adds a Secret to the result, and writes it to disk unless this is a dry run.
+    /// Adds a Secret to `resolved_secrets`, and writes it to disk unless this is a dry run. Returns
+    /// `data`.
     fn keep(&mut self, name: &str, data: SecretData) -> Result<SecretData> {
         if self.writes_files {
             self.write(name, &data)?;
@@ -141,7 +143,8 @@ impl LocalSecretStore<'_> {
         self.ensure(secret, || Ok(security::user(name, random()?)))
     }
 
-    /// Validates and stores a TLS Secret that the user has provided.
+    /// Validates and stores a TLS Secret that the user has provided. `now` is in seconds since
+    /// 1970.
     fn import_certificate(
         &mut self,
         cluster: &ValidatedClusterSpec,
@@ -153,13 +156,14 @@ impl LocalSecretStore<'_> {
         })?;
         security::check_certificate(&data).map_err(|why| unusable(name, &why))?;
 
-        // Verify the certificate only for the last step of a TLS change, which is checked in advance.
-        // Earlier steps still use the old Secret, which may have expired.
+        // Verify the certificate against its CA only in the last step of a TLS change, in which the
+        // servers verify their peers and trust a single CA. Earlier steps still use the old Secret,
+        // which may have expired. A dry run checks the last step before the change begins.
         let is_last_step = cluster
             .security
             .tls
             .as_ref()
-            .is_some_and(|tls| tls.extra_ca.is_none() && tls.checks);
+            .is_some_and(|tls| tls.extra_ca.is_none() && tls.verifies_peers);
         if is_last_step {
             let pem = ClientTlsPemBundle {
                 certificate: data[security::CERTIFICATE].clone(),
@@ -172,7 +176,8 @@ impl LocalSecretStore<'_> {
         self.keep(name, data).map(drop)
     }
 
-    /// Issues the servers' certificate from the cluster's own CA, if it is missing or due for renewal.
+    /// Issues the servers' certificate from the cluster's own CA, if it is missing or due for
+    /// renewal.
     fn ensure_certificate(
         &mut self,
         cluster: &ValidatedClusterSpec,
@@ -195,8 +200,8 @@ impl LocalSecretStore<'_> {
         }
     }
 
-    /// Creates and validates the Secrets of the administrator, of the brokers, and of `users`, which
-    /// maps Secret names to user names.
+    /// Creates and validates the Secrets of the administrator, of the brokers, and of `users`,
+    /// which maps Secret names to user names.
     fn ensure_users(
         &mut self,
         cluster: &ValidatedClusterSpec,
@@ -211,8 +216,11 @@ impl LocalSecretStore<'_> {
         check(&admin_secret, &admin)?;
 
         // During a password rotation the brokers have two users, one for each generation.
-        let rotation = cluster.security.signs;
-        for generation in [Some(rotation.with), rotation.knows].into_iter().flatten() {
+        let rotation = cluster.security.password_rotation;
+        for generation in [Some(rotation.signs_with), rotation.also_accepts]
+            .into_iter()
+            .flatten()
+        {
             let name = names::internal_secret(&cluster.name, generation);
             let broker_user = self.ensure_user(&name, &names::internal_username(generation))?;
             check(&name, &broker_user)?;
@@ -290,8 +298,8 @@ pub(crate) fn user_secret_names(
     cluster: &ValidatedClusterSpec,
     users: &BTreeMap<String, String>,
 ) -> BTreeSet<String> {
-    let rotation = cluster.security.signs;
-    [Some(rotation.with), rotation.knows]
+    let rotation = cluster.security.password_rotation;
+    [Some(rotation.signs_with), rotation.also_accepts]
         .into_iter()
         .flatten()
         .map(|generation| names::internal_secret(&cluster.name, generation))
@@ -300,8 +308,8 @@ pub(crate) fn user_secret_names(
         .collect()
 }
 
-/// The users whose RocketUser objects are no longer in the manifest, by Secret name.
-/// `current_secrets` are the Secrets that are still in use.
+/// The stored users whose RocketUser objects are no longer in the manifest, as a map from Secret
+/// name to user name. `current_secrets` are the names of the Secrets that are still in use.
 pub(crate) fn removed_users(
     cluster: &Path,
     current_secrets: &BTreeSet<String>,
@@ -314,7 +322,7 @@ pub(crate) fn removed_users(
     for name in names.difference(current_secrets) {
         let path = secret_dir(cluster, name).join(security::USERNAME);
         match std::fs::read_to_string(&path) {
-            // A Secret with a certificate has no user.
+            // A Secret without a user name, such as a certificate, does not belong to a user.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             user => {
                 let user = user.with_context(|| format!("cannot read {}", path.display()))?;
@@ -350,9 +358,12 @@ pub(crate) struct LocalCredentialPaths {
 impl LocalCredentialPaths {
     pub(crate) fn new(cluster_directory: &Path, name: &str, settings: &SecuritySettings) -> Self {
         let dir_of = |secret: String| secret_dir(cluster_directory, &secret);
-        let internal_user_dir = settings
-            .authentication
-            .map(|_| dir_of(names::internal_secret(name, settings.signs.with)));
+        let internal_user_dir = settings.authentication.map(|_| {
+            dir_of(names::internal_secret(
+                name,
+                settings.password_rotation.signs_with,
+            ))
+        });
         Self {
             internal_user_dir,
             admin_user_dir: settings
@@ -364,7 +375,7 @@ impl LocalCredentialPaths {
                 .as_ref()
                 .and_then(|tls| tls.extra_ca.clone())
                 .map(dir_of),
-            verifies_servers: settings.tls.as_ref().is_some_and(|tls| tls.checks),
+            verifies_servers: settings.tls.as_ref().is_some_and(|tls| tls.verifies_peers),
         }
     }
 
@@ -385,7 +396,8 @@ impl LocalCredentialPaths {
         Some(self.tls.as_ref()?.join(security::CA_CERTIFICATE))
     }
 
-    /// Adds the cluster's credentials and TLS context to `config`, unless it has its own.
+    /// Adds the cluster's credentials and TLS context to `config`. Each is added only if `config`
+    /// has none yet.
     pub(crate) fn complete(&self, config: &mut ClientConfig) -> Result<()> {
         let read = |directory: &Path, key: &str| {
             let path = directory.join(key);
@@ -405,6 +417,8 @@ impl LocalCredentialPaths {
         }
 
         if let (None, Some(directory)) = (&config.tls, &self.tls) {
+            // To verify the servers, trust the current CA and, during a change of CA, the second
+            // one. Without trusted CAs, the servers are not verified.
             let trusted_cas = self.verifies_servers.then(|| {
                 std::iter::once(directory)
                     .chain(&self.extra_ca)

@@ -23,7 +23,8 @@ pub(crate) struct StoreLocationArgs {
 }
 
 impl StoreLocationArgs {
-    /// `storePathRootDir` and `storePathCommitLog`.
+    /// Returns the store's root directory (`storePathRootDir`) and, if one is configured, the
+    /// directory of its CommitLog (`storePathCommitLog`).
     fn directories(&self) -> Result<(PathBuf, Option<PathBuf>)> {
         let Some(config) = &self.config else {
             return Ok((self.store.clone().unwrap_or_default(), None));
@@ -42,7 +43,8 @@ impl StoreLocationArgs {
 pub(super) struct CommitLogSummary {
     min_phy_offset: u64,
     max_phy_offset: u64,
-    /// Detects logs that have diverged, because their records differ at least in the store time.
+    /// The checksum of the last record. It tells apart logs that have the same length but have
+    /// diverged, because their last records differ at least in the store time.
     last_record_crc: u32,
 }
 
@@ -72,7 +74,8 @@ impl fmt::Display for CommitLogSummary {
 }
 
 impl CommitLogSummary {
-    /// Reads the store, and changes nothing in it.
+    /// Summarizes the log of a stopped broker without changing its store. Fails if the broker is
+    /// running or is a member of a DLedger group.
     pub(super) fn of(store: &StoreLocationArgs) -> Result<Self> {
         let (root, commit_log) = store.directories()?;
         let log = ReadOnlyCommitLog::open(&root, commit_log.as_deref())?;
@@ -94,8 +97,8 @@ impl CommitLogSummary {
         })
     }
 
-    /// Fails unless all other logs end with the same record as this one. Also fails if one of them
-    /// has older files, unless `accepts_loss` is set.
+    /// Checks that the broker with this log may become master. All other logs must end with the
+    /// same record. Unless `accepts_loss` is set, none of them may begin earlier than this one.
     pub(super) fn check_may_lead(self, others: &[Self], accepts_loss: bool) -> Result<()> {
         for other in others {
             let difference = match other.max_phy_offset.cmp(&self.max_phy_offset) {

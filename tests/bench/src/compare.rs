@@ -162,8 +162,8 @@ pub(super) enum BenchScenario {
     SyncMaster,
     /// A dledger group of three.
     Dledger,
-    /// How long Java clients with default settings wait after kill -9 of their master, in controller
-    /// mode; compared with Apache 5.5.0.
+    /// How long Java clients with default settings wait after kill -9 of their master, in
+    /// controller mode; compared with Apache 5.5.0.
     Failover,
     /// How long Java clients with default settings wait when our master is stopped with SIGTERM.
     Switchover,
@@ -1032,6 +1032,23 @@ mod tests {
         assert_eq!(deliveries, results.delivery_chart(), "{hint}");
         for ratio in results.ratios(false) {
             assert!(!chart.contains(&format!(">{}<", ratio.load)), "{ratio:?}");
+        }
+    }
+
+    #[test]
+    fn the_page_for_users_quotes_ratios_against_a_warm_upstream() {
+        let results = SavedBenchResults::load(&page()).unwrap();
+        let text = fs::read_to_string(page().with_file_name("performance.md")).unwrap();
+        for load in ["send 16x1", "pull of 32, 4x1", "SYNC_MASTER 16x1"] {
+            let ratio = results
+                .ratios(true)
+                .find(|ratio| ratio.load == load)
+                .unwrap_or_else(|| panic!("{load} must not be quoted"));
+            let cell = format!(
+                "**{:.1}×** ({:.1}–{:.1})",
+                ratio.median, ratio.low, ratio.high
+            );
+            assert!(text.contains(&cell), "docs/performance.md lacks {cell}");
         }
     }
 }

@@ -28,7 +28,8 @@ const RECORD_TAIL: usize = 120;
 const KEPT_RECORDS: usize = 64;
 const READ_BUFFER: usize = 1 << 20;
 const MAX_EVENTS: usize = 64;
-/// Identifies the events of the listener. Clients are numbered from 0, replicas from `FIRST_REPLICA`.
+/// Identifies the events of the listener. Clients are numbered from 0, replicas from
+/// `FIRST_REPLICA`.
 const LISTENER: u64 = u64::MAX;
 const FIRST_REPLICA: u64 = 1 << 32;
 

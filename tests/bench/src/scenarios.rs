@@ -34,7 +34,8 @@ pub(super) fn sends(servers: &BenchCluster, connections: usize, window: usize) -
     }
 }
 
-/// The rows `send` and `earlier-send`. Each load gets new stores, so that they need less disk space.
+/// The rows `send` and `earlier-send`. Each load gets new stores, so that they need less disk
+/// space.
 pub(super) fn send(
     bench: &BenchContext<'_>,
     side: BrokerImplementation,

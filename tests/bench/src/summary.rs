@@ -96,7 +96,7 @@ impl SavedBenchResults {
 
     pub(super) fn summary(&self) -> String {
         let mut text = format!(
-            "![Time from send to delivery, by sends a second]({DELIVERY_CHART})\n\n![Messages a second, as a multiple of Apache RocketMQ's]({CHART})\n\n"
+            "![Time from send to delivery, by messages sent per second]({DELIVERY_CHART})\n\n![Messages per second, as a multiple of Apache RocketMQ's]({CHART})\n\n"
         );
         for run in self.runs() {
             let _ = writeln!(text, "- Measured on {run}.");
@@ -136,7 +136,7 @@ impl SavedBenchResults {
 <rect width="760" height="340" rx="6" fill="#fff"/>
 <text x="16" y="24" font-size="15" font-weight="bold">Time from send to delivery</text>
 <text x="16" y="42" fill="#59636e">50 topics, two consumer groups. Lower is better; the scale is logarithmic.</text>
-<text x="336" y="328" text-anchor="middle" fill="#59636e">sends a second</text>
+<text x="336" y="328" text-anchor="middle" fill="#59636e">messages sent per second</text>
 "##.to_owned();
 
         for ms in (low..=high).map(|decade| 10f64.powi(decade)) {
@@ -201,7 +201,7 @@ impl SavedBenchResults {
         let mut svg = format!(
             r##"<svg xmlns="http://www.w3.org/2000/svg" width="760" height="{height}" viewBox="0 0 760 {height}" font-family="sans-serif" font-size="13" fill="#1f2328">
 <rect width="760" height="{height}" rx="6" fill="#fff"/>
-<text x="16" y="24" font-size="15" font-weight="bold">Messages a second, as a multiple of Apache RocketMQ's</text>
+<text x="16" y="24" font-size="15" font-weight="bold">Messages per second, as a multiple of Apache RocketMQ's</text>
 <text x="16" y="42" fill="#59636e">Bar: median of the pairs of runs. Line: their range.</text>
 "##
         );

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-/// Lowest and highest value of each part of an address.
+/// An address pattern: the inclusive `(lowest, highest)` range of each part of an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum IpAddressRange {
     V4([(u16, u16); 4]),
@@ -103,8 +103,11 @@ fn parse_range(text: &str) -> Option<IpAddressRange> {
     }
 }
 
-/// Parses the range of each part of an address pattern. A trailing `*` stands for all remaining
-/// parts.
+/// Parses an address pattern of `N` parts into the inclusive `(lowest, highest)` range of each
+/// part. Returns `None` if the pattern is invalid.
+///
+/// A part is a number, a range such as `1-3`, or `*` for any value up to `max_value`. A trailing
+/// `*` also stands for all remaining parts.
 fn parse_parts<const N: usize>(
     text: &str,
     separator: char,
@@ -123,6 +126,7 @@ fn parse_parts<const N: usize>(
         return None;
     }
 
+    // Start with the full range, which remains for a `*` and for the parts that are omitted.
     let mut ranges = [(0, max_value); N];
     for (range, part) in ranges.iter_mut().zip(parts) {
         *range = match part.split_once('-') {

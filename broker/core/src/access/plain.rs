@@ -34,7 +34,7 @@ const ACL_DIR: &str = "acl";
 const TOOLS_ACL_FILE: &str = "tools.yml";
 /// Directories in [`ACL_DIR`] are read up to this depth, so that a symlink loop terminates.
 const MAX_DEPTH: usize = 8;
-/// Access keys and secret keys must be longer than this, as in upstream.
+/// The greatest length that is too short for an access key or a secret key, as in upstream.
 const TOO_SHORT: usize = 6;
 /// The message trace topic, to which every account may send.
 const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
@@ -157,7 +157,7 @@ pub enum PlainAclEdit {
     /// Deletes the account with this name.
     Delete(String),
     /// Sets the global address whitelist in the given file, or else in the main file.
-    White(Vec<String>, Option<PathBuf>),
+    GlobalWhitelist(Vec<String>, Option<PathBuf>),
 }
 
 /// Parses a permission such as `PUB|SUB`. Returns `None` if it contains an unknown word.
@@ -183,6 +183,8 @@ struct PlainAclPermissions {
 }
 
 impl PlainAclPermissions {
+    /// Parses the `default` permission and the `name=permission` items in `entries`. A missing
+    /// default allows nothing.
     fn read(
         default: Option<&String>,
         entries: Option<&Vec<String>>,
@@ -200,7 +202,8 @@ impl PlainAclPermissions {
                 .ok_or_else(|| PlainAclErrorKind::MissingPermission(entry.clone()))?;
             let actions = parse_permission(text).ok_or_else(|| invalid(entry))?;
 
-            // Upstream keeps groups under the names of their retry topics.
+            // Upstream keeps groups under the names of their retry topics, so a file may list a
+            // group that way. Strip the prefix, because requests are checked by group name.
             let name = name.trim();
             let name = name.strip_prefix(RETRY).unwrap_or(name);
             permissions.by_resource.insert(name.into(), actions);
@@ -209,6 +212,7 @@ impl PlainAclPermissions {
         Ok(permissions)
     }
 
+    /// Whether at least one of the `needed` actions is allowed on the resource `name`.
     fn allow(&self, name: &str, needed: AclActionSet) -> bool {
         self.by_resource
             .get(name)
@@ -227,13 +231,14 @@ struct PlainAclAccount {
     is_admin: bool,
     /// Whether the account lists topic or group permissions. If an administrator does, those
     /// permissions restrict its sending and consuming, as in RocketMQ 4.9.
-    is_restricted_admin: bool,
+    has_listed_permissions: bool,
     topic_permissions: PlainAclPermissions,
     group_permissions: PlainAclPermissions,
     source_file: PathBuf,
 }
 
 impl PlainAclAccount {
+    /// Validates and parses an account that is defined in `file`.
     fn read(config: &PlainAccessConfig, file: &Path) -> Result<Self, PlainAclErrorKind> {
         let access_key = &config.access_key;
         if access_key.len() <= TOO_SHORT {
@@ -253,7 +258,7 @@ impl PlainAclAccount {
             address_whitelist: AddressWhitelist::read(whitelist)
                 .ok_or_else(|| PlainAclErrorKind::InvalidAddress(whitelist.to_owned()))?,
             is_admin: config.admin == Some(true),
-            is_restricted_admin: [&config.topic_perms, &config.group_perms]
+            has_listed_permissions: [&config.topic_perms, &config.group_perms]
                 .into_iter()
                 .flatten()
                 .any(|listed| !listed.is_empty()),
@@ -276,7 +281,8 @@ impl PlainAclAccount {
     fn allows(&self, resource: &RequestedAclResource<'_>) -> bool {
         let message_actions = AclActionSet::PUB.or(AclActionSet::SUB);
         let uses_messages = resource.actions.intersects(message_actions);
-        if self.is_admin && !(self.is_restricted_admin && uses_messages) {
+        let is_restricted = self.has_listed_permissions && uses_messages;
+        if self.is_admin && !is_restricted {
             return true;
         }
 
@@ -307,7 +313,8 @@ pub struct PlainAclAccountTable {
 }
 
 impl PlainAclAccountTable {
-    /// Decides whether a request is allowed.
+    /// Decides whether a request from the address `from` is allowed. A request from a whitelisted
+    /// address is always allowed. Any other request needs an account's signature and permissions.
     ///
     /// `is_signed` verifies the request's signature, and `required_permissions` computes the
     /// permissions that it needs. Each is called only if the decision depends on it.
@@ -318,15 +325,16 @@ impl PlainAclAccountTable {
         is_signed: impl FnOnce(&SigningKey) -> bool,
         required_permissions: impl FnOnce() -> RequiredAclPermissions<'a>,
     ) -> Result<(), AclAccessDenied> {
-        if self
+        let is_globally_whitelisted = self
             .global_whitelists
             .iter()
-            .any(|whitelist| whitelist.contains(from))
-        {
+            .any(|whitelist| whitelist.contains(from));
+        if is_globally_whitelisted {
             return Ok(());
         }
 
-        // Authenticate the account, by its address whitelist or by the signature.
+        // Authenticate the account. Its own whitelist waives both the signature and the permission
+        // checks.
         let user = access_key
             .filter(|key| !key.is_empty())
             .ok_or(AclAccessDenied::Unsigned)?;
@@ -347,6 +355,8 @@ impl PlainAclAccountTable {
         let required = required_permissions();
         let resources = &required.resources;
 
+        // Accounts have no super users and no cluster permissions, so a request that needs either
+        // is reserved for administrators.
         let needs_admin = required.needs_admin
             || required.needs_super_user
             || resources.iter().any(|r| r.kind == AclResourceType::Cluster);
@@ -375,7 +385,8 @@ impl PlainAclAccountTable {
         self.by_access_key.is_empty() && self.global_whitelists.is_empty()
     }
 
-    /// Parses `text`, the content of the file at `path`, and adds its whitelists and accounts.
+    /// Parses `text`, the content of the file at `path`, and adds its whitelists, its accounts and
+    /// its version.
     fn add(&mut self, path: &Path, text: &str) -> Result<(), PlainAclError> {
         let file: PlainAclFile<Spanned<PlainAccessConfig>> = parse(path, text)?;
         let error_at = |line, reason| PlainAclError {
@@ -462,7 +473,8 @@ fn list_files(directory: &Path) -> Result<Vec<PathBuf>, PlainAclError> {
     Ok(files)
 }
 
-/// Appends the YAML files under `directory` to `files`, recursively and in sorted order.
+/// Appends the YAML files under `directory` to `files`, recursively and in sorted order. A missing
+/// directory counts as empty. `depth` is the number of directories that the recursion has entered.
 fn collect_yaml_files(
     directory: &Path,
     depth: usize,
@@ -483,7 +495,8 @@ fn collect_yaml_files(
     paths.sort();
 
     for path in paths {
-        // Kubernetes keeps the files of a mounted Secret in hidden directories, and links to them.
+        // Skip hidden entries. Kubernetes keeps the files of a mounted Secret in hidden directories
+        // and links to them, so each file would otherwise be read twice.
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let is_ignored = name.starts_with('.') || name == TOOLS_ACL_FILE;
         let is_yaml = name.ends_with(".yml") || name.ends_with(".yaml");
@@ -500,7 +513,8 @@ fn collect_yaml_files(
 /// accounts with the same name, only the first is returned.
 pub fn raw_accounts(directory: &Path) -> Result<Vec<PlainAccessConfig>, PlainAclError> {
     let files = fingerprint_files(directory)?;
-    // Loading the files validates all values.
+    // Load the files once to validate them. The loaded table does not keep the serialized form, so
+    // the files are parsed again below.
     let accounts = load(&files)?;
     if !accounts.global_whitelists.is_empty() {
         tracing::warn!(
@@ -571,13 +585,14 @@ impl PlainAclManager {
         self.reload_if_changed(&mut self.loaded_files.lock())
     }
 
-    /// Reloads the accounts if the files no longer match `loaded_files`, and returns whether it did.
+    /// Reloads the accounts if the files no longer match the fingerprints in `loaded_files`, and
+    /// returns whether it reloaded them. If the reload fails, the previous accounts stay in effect.
     fn reload_if_changed(
         &self,
         loaded_files: &mut Vec<(PathBuf, FileFingerprint)>,
     ) -> Result<bool, PlainAclError> {
-        // A successful listing is never empty, so the empty list can stand for a failed one. The
-        // failure is then reported only once, like an invalid file.
+        // Represent a failed listing as an empty list; a successful one always includes the main
+        // file. A repeated failure then counts as "unchanged" and is reported only once.
         let listing = fingerprint_files(&self.directory);
         let current_files = listing.as_ref().cloned().unwrap_or_default();
         if *loaded_files == current_files {
@@ -586,10 +601,13 @@ impl PlainAclManager {
 
         let loaded = listing.and_then(|files| load(&files));
 
-        // Files that could not be opened for lack of file descriptors are retried next time.
-        let is_shortage = loaded.as_ref().is_err_and(|error| {
-    matches!(&error.reason, PlainAclErrorKind::Read(cause) if descriptors::is_shortage(cause))
-});
+        // Remember the fingerprints even if the load failed, so that an invalid file is reported
+        // only once. After a shortage of file descriptors, forget them instead, so that the next
+        // call retries.
+        let is_shortage = loaded.as_ref().is_err_and(|error| match &error.reason {
+            PlainAclErrorKind::Read(cause) => descriptors::is_shortage(cause),
+            _ => false,
+        });
         *loaded_files = if is_shortage {
             Vec::new()
         } else {
@@ -657,8 +675,8 @@ impl PlainAclManager {
         match edit {
             PlainAclEdit::Account(config) => Ok(file_of(&config.access_key).unwrap_or(main_file)),
             PlainAclEdit::Delete(key) => file_of(key).ok_or(PlainAclEditError::UnknownAccount),
-            PlainAclEdit::White(_, None) => Ok(main_file),
-            PlainAclEdit::White(_, Some(path)) => {
+            PlainAclEdit::GlobalWhitelist(_, None) => Ok(main_file),
+            PlainAclEdit::GlobalWhitelist(_, Some(path)) => {
                 if accounts.file_versions.iter().any(|(file, _)| file == path) {
                     Ok(path.clone())
                 } else {
@@ -687,7 +705,9 @@ fn apply_edit(
             }
         }
         PlainAclEdit::Delete(key) => accounts.retain(|account| account.access_key != key),
-        PlainAclEdit::White(addresses, _) => file.global_white_remote_addresses = Some(addresses),
+        PlainAclEdit::GlobalWhitelist(addresses, _) => {
+            file.global_white_remote_addresses = Some(addresses)
+        }
     }
 
     let old_version = file
@@ -1017,8 +1037,11 @@ mod tests {
         assert_eq!(asked, "yes");
         let asked = ask(&acl.accounts(), "::1", "RocketMQ", true, "pub:x pub:topicB");
         assert_eq!(asked, "yes", "the other fields stay");
-        acl.edit(PlainAclEdit::White(vec!["::1".to_owned()], None), 7)
-            .unwrap();
+        acl.edit(
+            PlainAclEdit::GlobalWhitelist(vec!["::1".to_owned()], None),
+            7,
+        )
+        .unwrap();
         assert_eq!(ask(&acl.accounts(), "::1", "", false, "pub:x"), "yes");
         acl.edit(PlainAclEdit::Delete("another".to_owned()), 8)
             .unwrap();
@@ -1042,11 +1065,11 @@ mod tests {
                 "the secretKey of RocketMQ",
             ),
             (
-                PlainAclEdit::White(vec!["x".to_owned()], None),
+                PlainAclEdit::GlobalWhitelist(vec!["x".to_owned()], None),
                 "x is no address",
             ),
             (
-                PlainAclEdit::White(Vec::new(), Some("/etc/passwd".into())),
+                PlainAclEdit::GlobalWhitelist(Vec::new(), Some("/etc/passwd".into())),
                 "no file with accounts",
             ),
         ] {

@@ -181,7 +181,8 @@ impl AclUser {
         }
     }
 
-    /// Returns a copy of the user with the fields that are set in `info` changed.
+    /// Returns a copy of the user with the password, quota, type and status from `info`. Fields
+    /// that are missing or blank in `info` keep their values.
     pub fn updated(&self, info: &UserInfo) -> Result<Self, AclUserValidationError> {
         let mut new = self.clone();
         let non_blank = |text: &Option<String>| text.clone().filter(|text| !text.trim().is_empty());
@@ -320,8 +321,10 @@ impl AclUser {
         })
     }
 
-    /// Converts a `plain_acl.yml` account to a user (upstream `AuthMigrator`). The account's
-    /// address whitelist is dropped.
+    /// Converts a `plain_acl.yml` account to a user (upstream `AuthMigrator`).
+    ///
+    /// An administrator becomes a super user. The listed permissions become the custom policy, and
+    /// the default permissions the default policy. The account's address whitelist is dropped.
     pub fn migrated(account: &PlainAccessConfig) -> Result<Self, AclUserValidationError> {
         let password = account.secret_key.as_deref().unwrap_or_default();
         let mut user = Self::administrator(&account.access_key, password);
@@ -350,6 +353,8 @@ impl AclUser {
                 policy_type: Some(kind.to_owned()),
             })
             .collect();
+
+        // `granted` rejects an empty list, but an account may have no permissions.
         if policies.is_empty() {
             Ok(user)
         } else {
@@ -395,6 +400,7 @@ fn migrate_permission(kind: &str, name: &str, permission: &str) -> PolicyEntryIn
         ("Allow", allowed_actions)
     };
 
+    // A group may be listed under the name of its retry topic.
     let name = name.trim();
     let name = name.strip_prefix(RETRY).unwrap_or(name);
     PolicyEntryInfo {
@@ -432,6 +438,7 @@ enum AclResourcePattern {
 }
 
 impl AclResourcePattern {
+    /// Parses `*`, `Kind:*`, `Kind:prefix*` or `Kind:name`.
     fn read(text: &str) -> Result<Self, AclUserValidationError> {
         let text = text.trim();
         if text == "*" {
@@ -535,6 +542,7 @@ fn parse_entry(
         find_by_name(&entry.decision, &[("Allow", true), ("Deny", false)])
             .ok_or_else(|| AclUserValidationError::InvalidDecision(entry.decision.clone()))?;
 
+    // A source is a single address, or a network such as `10.0.0.0/8`.
     let parse_source = |text: &String| {
         let text = text.trim();
         text.parse::<IpAddr>()
@@ -580,6 +588,8 @@ pub struct CompiledAclUser {
 impl CompiledAclUser {
     /// Compiles a row of the user table. Quota usage carries over from `previous`, the previous
     /// version of the same user.
+    ///
+    /// If any policy entry is invalid, the user gets no permissions at all.
     pub fn new(user: AclUser, previous: Option<&Self>) -> Self {
         let previous_limiter = previous.and_then(|previous| previous.quota.as_ref());
 
@@ -591,13 +601,17 @@ impl CompiledAclUser {
                 .flat_map(|policy| &policy.entries)
                 .map(|entry| parse_entry(entry).map(|(_, rule)| rule))
                 .collect::<Result<Vec<_>, _>>()?;
+
+            // The first matching rule decides, so put the most specific resources first, and for
+            // equal ranks deny (`false`) before allow.
             rules.sort_by_key(|rule| (rule.resource.rank(), rule.is_allow_rule));
             Ok::<_, AclUserValidationError>(rules)
         };
         let compiled =
             compile_rules(CUSTOM).and_then(|custom| Ok((custom, compile_rules(DEFAULT)?)));
         let (custom_rules, default_rules) = compiled.unwrap_or_else(|reason| {
-            // The invalid entry may be a deny rule, so skipping only that entry would be unsafe.
+            // Drop all rules. The invalid entry may be a deny rule, so skipping only that entry
+            // could grant access that it forbids.
             tracing::error!(
                 user = user.username,
                 "the user has no permission, because one cannot be read: {reason}"
@@ -661,6 +675,8 @@ impl CompiledAclUser {
         }
     }
 
+    /// Whether the first rule that matches the request is an allow rule. Without a matching rule,
+    /// access is denied.
     fn allows(&self, from: IpAddr, resource: &RequestedAclResource<'_>) -> bool {
         let is_match = |rule: &&AclPolicyRule| {
             rule.actions.intersects(resource.actions)

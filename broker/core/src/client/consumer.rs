@@ -21,8 +21,8 @@ fn timestamp_ms(sub_version: i64) -> Option<i64> {
     candidates.into_iter().find(|ms| *ms >= MIN_TIMESTAMP_MS)
 }
 
-/// Consumer groups with their members, subscriptions and models (upstream `ConsumerManager` and
-/// `ConsumerGroupInfo`). An unknown model counts as clustering.
+/// Consumer groups with their members, subscriptions and message models (upstream `ConsumerManager`
+/// and `ConsumerGroupInfo`). An unknown message model is treated as clustering.
 #[derive(Debug)]
 pub struct ConsumerManager {
     groups: RwLock<HashMap<Box<str>, Arc<ConsumerGroup>>>,
@@ -78,6 +78,8 @@ struct ConsumerGroupMember {
 }
 
 impl ConsumerGroupMember {
+    /// Whether the member subscribes only to retry topics, as a consumer that uses `assign()` does.
+    /// Such a member may read any topic.
     fn has_no_subscription(&self) -> bool {
         let mut topics = self.sub_version_by_topic.keys();
         topics.all(|topic| topic.starts_with(RETRY_GROUP_TOPIC_PREFIX))
@@ -220,12 +222,13 @@ let info = &member.info;
             .collect()
     }
 
-    /// Returns the memberships of `connection` whose client is also a member of the same group on
-    /// another connection.
+    /// Returns the group memberships of `connection` whose client is also a member of the same
+    /// group on another connection. Each is returned as the client and the `ConsumerData` that a
+    /// heartbeat would carry for the group.
     ///
     /// Such a client sees this broker as two brokers, for example when this broker's address has
     /// been lent to another broker.
-    pub fn of_second_connection(&self, connection: u64) -> Vec<(ClientChannelInfo, ConsumerData)> {
+    pub fn duplicate_memberships(&self, connection: u64) -> Vec<(ClientChannelInfo, ConsumerData)> {
         let duplicate_membership = |name: &str, group: &ConsumerGroup| {
             let state = group.state.read();
             let members = &state.members_by_connection_id;
@@ -279,8 +282,11 @@ let info = &member.info;
 }
 
 impl ConsumerGroup {
-    /// Adds or updates a member. Returns `None` if the group has been removed, in which case the
-    /// caller must look it up again.
+    /// Adds or updates the member `info` from the `data` of its heartbeat, and returns what has
+    /// changed. New subscriptions are charged to `memory`.
+    ///
+    /// Returns `None` if the group has been removed, in which case the caller must look it up
+    /// again.
     fn register(
         &self,
         data: &ConsumerData,
@@ -292,10 +298,11 @@ impl ConsumerGroup {
             return None;
         }
 
+        // The latest heartbeat determines the settings of the whole group.
         state.consume_type = data.consume_type;
         state.message_model = data.message_model;
         state.consume_from_where = data.consume_from_where;
-        let (subscriptions_changed, has_all_subscriptions) =
+        let (have_topics_changed, has_all_subscriptions) =
             state.update_subscriptions(&data.group_name, info, &data.subscription_data_set, memory);
 
         let versions = data.subscription_data_set.iter();
@@ -307,13 +314,15 @@ impl ConsumerGroup {
             message_model: data.message_model,
         };
 
-        let has_unsubscribed = state
-            .members_by_connection_id
+        // Find out whether the group may have stopped reading a topic. This compares with the
+        // members before this heartbeat, so it must precede the insertion.
+        let members = &state.members_by_connection_id;
+        let has_unsubscribed = members
             .get(&info.connection_id)
             .is_some_and(|previous| member.may_have_unsubscribed_since(previous));
-        let may_read_less = has_unsubscribed
-            || state.members_by_connection_id.is_empty()
-            || state.members_by_connection_id.len() < state.member_count_at_last_heartbeat;
+        let was_offline = members.is_empty();
+        let has_lost_member = members.len() < state.member_count_at_last_heartbeat;
+        let may_read_fewer_topics = has_unsubscribed || was_offline || has_lost_member;
 
         let is_new_member = state
             .members_by_connection_id
@@ -324,10 +333,13 @@ impl ConsumerGroup {
             tracing::info!(group = data.group_name, client = %info.client_id, peer = %info.peer, "a consumer joined");
         }
 
+        // A member without a subscription may read any topic, so no topic counts as abandoned then.
+        let may_have_unsubscribed_topic =
+            may_read_fewer_topics && !state.has_member_without_subscription();
         Some(ConsumerRegistrationOutcome {
-            needs_rebalance: is_new_member || subscriptions_changed,
+            needs_rebalance: is_new_member || have_topics_changed,
             is_new_member,
-            may_have_unsubscribed_topic: may_read_less && !state.has_member_without_subscription(),
+            may_have_unsubscribed_topic,
             has_stored_all_subscriptions: has_all_subscriptions,
         })
     }
@@ -368,9 +380,13 @@ impl ConsumerGroup {
     /// The earliest time at which a member is known to have subscribed to the topic, in
     /// milliseconds since 1970.
     ///
-    /// A client sends no heartbeat until it finds a broker, but its `subVersion` is the time at
-    /// which it subscribed. The Java 5.x client renews the `subVersion` while the topic is missing,
-    /// except for the retry topic (upstream `RebalanceImpl.rebalanceByTopic`).
+    /// The broker may learn of a subscription late, because a client sends no heartbeat until it
+    /// finds a broker. The members' `subVersion`s are therefore considered too: each is the time at
+    /// which the client subscribed.
+    ///
+    /// The Java 5.x client renews a topic's `subVersion` while the topic is missing (upstream
+    /// `RebalanceImpl.rebalanceByTopic`). It never renews that of the retry topic, so that version
+    /// is also considered.
     pub fn subscribed_at_ms(&self, topic: &str, clock: &dyn Clock) -> Option<i64> {
         let state = self.state.read();
         let age = clock
@@ -510,9 +526,8 @@ impl ConsumerGroupState {
     /// Whether the subscription `data`, sent by the client `info`, replaces the group's `current`
     /// one.
     ///
-    /// A version is a timestamp from the client's clock. Between two clients, the higher version
-    /// wins. From the same client, the subscription sent later wins, whatever its version. If the
-    /// client that sent `current` has left, `data` replaces it.
+    /// A version is a timestamp from the client's clock, so versions are compared only if the
+    /// client has not reported one for the topic before.
     fn replaces(
         &self,
         info: &ClientChannelInfo,
@@ -520,13 +535,19 @@ impl ConsumerGroupState {
         current: &ConsumerGroupSubscription,
     ) -> bool {
         let version = data.sub_version;
+
+        // With equal versions, only the sender of `current` can change the content.
         if version == current.data.sub_version {
             return current.sender_connection_id == info.connection_id && *data != *current.data;
         }
 
         match self.last_reported_version(info, &data.topic) {
+            // The client has changed its subscription. The change wins even with a lower version,
+            // because the client's clock may have been set back.
             Some(last_version) if last_version != version => true,
+            // The client's first subscription to the topic wins if its version is higher.
             None if version > current.data.sub_version => true,
+            // A repeated or older subscription wins only if the sender of `current` has left.
             _ => !self
                 .members_by_connection_id
                 .contains_key(&current.sender_connection_id),
@@ -535,9 +556,9 @@ impl ConsumerGroupState {
 
     /// Applies the subscriptions of a heartbeat (upstream `ConsumerGroupInfo.updateSubscription`).
     ///
-    /// Newer subscriptions replace older ones (see [`Self::replaces`]), and topics that are missing
-    /// from the heartbeat are removed. Returns whether the set of topics has changed, and whether
-    /// `memory` had room for all subscriptions.
+    /// The subscriptions in `latest` replace older ones (see [`Self::replaces`]), and topics that
+    /// are missing from `latest` are removed. Returns two flags: whether the set of topics has
+    /// changed, and whether `memory` had room for all subscriptions.
     fn update_subscriptions(
         &mut self,
         group: &str,
@@ -551,7 +572,9 @@ impl ConsumerGroupState {
         for data in latest {
             let current = self.subscriptions.get(&data.topic);
             let is_new_topic = current.is_none();
-            if current.is_some_and(|current| !self.replaces(info, data, current)) {
+            let keeps_current = current.is_some_and(|current| !self.replaces(info, data, current));
+            if keeps_current {
+                // `data` may be the same subscription, resent by a client that has reconnected.
                 self.adopt_orphaned_subscription(info, data);
             } else if self.store_subscription(group, info, data, memory) {
                 have_topics_changed |= is_new_topic;
@@ -576,8 +599,9 @@ impl ConsumerGroupState {
         (have_topics_changed, has_stored_all)
     }
 
-    /// Makes `info` the sender of the group's subscription if that has the same version as `data`
-    /// and its original sender has left. This happens when a client reconnects.
+    /// Makes `info` the sender of the group's subscription to the topic, if that subscription has
+    /// the same version as `data` and its original sender has left. This happens when a client
+    /// reconnects.
     fn adopt_orphaned_subscription(&mut self, info: &ClientChannelInfo, data: &SubscriptionData) {
         let members = &self.members_by_connection_id;
         if let Some(current) = self.subscriptions.get_mut(&data.topic)
@@ -597,7 +621,8 @@ impl ConsumerGroupState {
         data: &SubscriptionData,
         memory: &MemoryPool,
     ) -> bool {
-        // A replacement reuses the memory reservation of the subscription that it replaces.
+        // A replacement reuses the memory reservation of the subscription that it replaces. Grow
+        // the reservation first, so that the old subscription stays if there is no room.
         let bytes = ledger::subscription_bytes(data);
         if let Some(current) = self.subscriptions.get_mut(&data.topic)
             && !current.memory.try_grow_to(bytes)
@@ -605,6 +630,7 @@ impl ConsumerGroupState {
             return false;
         }
 
+        // A replacement also keeps the time at which the group first subscribed to the topic.
         let (previous_data, created_at, mut reservation) =
             match self.subscriptions.remove(&data.topic) {
                 Some(previous) => (Some(previous.data), previous.created_at, previous.memory),
@@ -613,6 +639,8 @@ impl ConsumerGroupState {
                     None => return false,
                 },
             };
+
+        // Shrink a reused reservation if the new subscription is smaller.
         reservation.resize(bytes);
         log_subscription_change(group, previous_data.as_deref(), data);
 

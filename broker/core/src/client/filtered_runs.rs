@@ -26,8 +26,8 @@ impl FilteredRunKey {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FilteredRunEnd {
     pub queue_offset: i64,
-    /// The message's log position. It no longer matches the queue's entry if the topic was
-    /// recreated or the log was truncated.
+    /// The message's log position, which validates a cached run: if the queue's entry at
+    /// `queue_offset` has another position, the topic was recreated or the log was truncated.
     pub phy_offset: i64,
 }
 

@@ -47,8 +47,8 @@ impl ForcedRebalanceTable {
             .insert(group.into(), None);
     }
 
-    /// Whether a client that requests the member list of `group` must not find itself in it.
-    /// Records `now` on the first such request.
+    /// Whether the members of `group` are being hidden from its member list, so that they give up
+    /// their queues. Call this for each request of the list: it records the time of the first.
     pub fn hides_members(&self, group: &str, now: Instant) -> bool {
         let mut revocations = self.revocation_start_by_group.lock();
         let Some(hidden_since) = revocations.get_mut(group) else {

@@ -121,8 +121,11 @@ impl ClientRegistrationMemoryTracker {
         )
     }
 
-    /// Accounts for either all of `registrations` or none. Each comes with the number of bytes that
-    /// it needs in addition to its name.
+    /// Accounts for either all of `registrations` or none, and returns false if they would exceed
+    /// the connection's or the broker's limit.
+    ///
+    /// Each registration comes with the number of bytes that it needs in addition to its name and
+    /// the fixed overhead.
     fn admit_all<const N: usize>(
         &self,
         connection: u64,

@@ -11,12 +11,12 @@ use runtime::sync::Mutex;
 /// How long an entry is kept. Stock consumers commit an offset for each of their queues well within
 /// this time.
 const LIFETIME: Duration = Duration::from_secs(120);
-/// The capacity of the table. A group that does not fit may read a queue from its start, but never
-/// skips messages.
+/// The capacity of the table. A group that does not fit may read old messages that it could have
+/// skipped, but it never misses a message.
 const MAX_ENTRIES: usize = 10_000;
 
-/// When a group began to read a topic. The group may skip a queue only if the queue had messages at
-/// that time.
+/// When a group began to read a topic. The group may start at the end of a queue only if the queue
+/// already had messages at that time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReaderStart {
     /// The start time in milliseconds since 1970. It may be long before the group's first request.

@@ -54,7 +54,7 @@ impl ProducerManager {
                 tables.channels_by_group.remove(group);
             }
         }
-        tables.forget_unused(connection);
+        tables.unindex_if_unused(connection);
     }
 
     pub fn connection_closed(&self, connection: u64) {
@@ -63,7 +63,7 @@ impl ProducerManager {
             members.remove(&connection);
             !members.is_empty()
         });
-        tables.forget_unused(connection);
+        tables.unindex_if_unused(connection);
     }
 
     /// Removes clients whose last heartbeat was before `oldest`. Returns their connections, which
@@ -85,7 +85,7 @@ impl ProducerManager {
         });
 
         for connection in &expired {
-            tables.forget_unused(*connection);
+            tables.unindex_if_unused(*connection);
         }
         expired
     }
@@ -173,8 +173,9 @@ impl ProducerManager {
 }
 
 impl ProducerTables {
-    /// Removes `connection` from the client id index, unless it is still a member of a group.
-    fn forget_unused(&mut self, connection: u64) {
+    /// Removes `connection` from the client id index, unless it is still a member of a group. If
+    /// its client has another connection, the index points to that one instead.
+    fn unindex_if_unused(&mut self, connection: u64) {
         let groups = &self.channels_by_group;
         if groups
             .values()
@@ -189,8 +190,8 @@ impl ProducerTables {
                     return true;
                 }
 
-                // Fall back to another connection of the same client. A client has a second one while
-                // another broker of the group forwards its requests.
+                // Fall back to another connection of the same client. A client has a second one
+                // while another broker of the group forwards its requests.
                 let fallback = groups
                     .values()
                     .flat_map(HashMap::values)

@@ -79,9 +79,9 @@ impl QueueLockEntry {
 }
 
 impl RebalanceLockManager {
-    /// Acquires those of `queues` that are free or whose lock has expired, and renews the client's
-    /// existing locks. Returns the queues that the client now holds. No new lock is granted while
-    /// the table is full.
+    /// Locks for `client_id` each of `queues` that is free or whose lock has expired, and renews
+    /// the client's existing locks. Returns which of `queues` the client now holds. No new lock is
+    /// granted while the table is full.
     pub fn try_lock_batch<'q>(
         &self,
         group: &str,
@@ -101,10 +101,13 @@ impl RebalanceLockManager {
             let new_lock = || self.new_lock(group, queue, client_id, now);
             match locks.get_mut(queue) {
                 Some(lock) if lock.client_id == client_id => {
-                    if now.saturating_sub(lock.renewed_at) > LOCK_MAX_LIVE - CLIENT_LOCK_LIVE {
-                        // The renewal is late, so this master may have been frozen. Log it like a
-                        // grant, or a successor would free the queue while the client still trusts
-                        // this renewal.
+                    // Timely renewals are not logged, so a successor would let the lock expire
+                    // `LOCK_MAX_LIVE` after taking over. A late renewal may come from a master that
+                    // was frozen and has been replaced, and the client would trust it beyond that
+                    // expiry. Log it like a grant, which only the current master can do.
+                    let lock_age = now.saturating_sub(lock.renewed_at);
+                    let is_late_renewal = lock_age > LOCK_MAX_LIVE - CLIENT_LOCK_LIVE;
+                    if is_late_renewal {
                         self.note_grant(group, queue);
                     }
                     lock.renewed_at = now;
@@ -127,6 +130,7 @@ impl RebalanceLockManager {
                     locks.insert(queue.clone(), new);
                     self.note_grant(group, queue);
                 }
+                // Another client holds the lock, or the group has too many locks.
                 Some(_) | None => continue,
             }
             locked_queues.insert(queue.clone());
@@ -222,9 +226,11 @@ impl RebalanceLockManager {
         });
     }
 
-    /// Returns the grant count to pass to [`Self::confirm_grants`] if some grant may not be durable
-    /// in the log yet. This can also concern a renewal, if the client's first request for the lock
-    /// failed.
+    /// Returns the grant count to pass to [`Self::confirm_grants`], or `None` if all grants are
+    /// known to be durable in the state log.
+    ///
+    /// Check this even for a request that only renews locks: if the client's first request for a
+    /// lock failed, its grant may still not be durable.
     pub fn unconfirmed_grants(&self) -> Option<u64> {
         let grants = self.grant_count.load(Ordering::Acquire);
         (self.durable_grant_count.load(Ordering::Acquire) < grants).then_some(grants)

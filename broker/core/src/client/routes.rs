@@ -85,8 +85,11 @@ impl TopicRouteCache {
         self.recent_route(topic, ROUTE_TTL).await
     }
 
-    /// Like [`Self::grpc_route`], but refetches the route if the cached one is older than
-    /// `max_age`.
+    /// Returns the route of a topic and its brokers' gRPC ports, or `None` if the topic does not
+    /// exist.
+    ///
+    /// The cached route is used unless it is older than `max_age` or was invalidated. If no name
+    /// server responds, the cached route is returned regardless of its age.
     pub async fn recent_route(
         &self,
         topic: &str,

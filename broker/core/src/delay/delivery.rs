@@ -26,8 +26,8 @@ pub(super) const RETRY_AFTER: Duration = Duration::from_millis(10_000);
 /// The retry delay when the log was merely busy.
 const BUSY_RETRY_AFTER: Duration = Duration::from_millis(20);
 
-/// The properties to remove before a message is sent to another master. They would delay it again
-/// there, or only apply to the queue in which it waited.
+/// The properties to remove before a message is sent to another master. Some would delay the
+/// message again there, and the others apply only to the queue in which it waited.
 const DELAY_PROPERTIES: &[&str] = &[
     "DELAY",
     "TIMER_DELAY_SEC",
@@ -175,8 +175,9 @@ impl<'a> DueDelayedMessage<'a> {
     /// Converts a delay-level message to a timer message whose `TIMER_OUT_MS` is `slot_ms`.
     pub(super) fn into_timer_message(mut self, slot_ms: i64) -> Self {
         let properties = self.properties.to_mut();
-        // `DELAY` would make Apache's broker delay the message again. A retried message may still
-        // have the other two properties from its first delay.
+        // Remove `DELAY`, which would make Apache's broker delay the message again. Also remove the
+        // timer properties that a retried message may have kept from its first delay, which would
+        // mark it as a copy or a recall.
         for name in ["DELAY", store::TIMER_ROLLED_FROM, store::TIMER_DEL_UNIQKEY] {
             remove_property(properties, name);
         }
@@ -219,7 +220,8 @@ pub struct DueMessageDeliverer {
     topics: Arc<TopicConfigManager>,
     stats: Arc<BrokerStatsManager>,
     state_log: Arc<StateLog>,
-    /// The end of the last segment whose deletion had to wait for all messages of this deliverer.
+    /// The end of the last segment that retention could not delete until this deliverer had caught
+    /// up. While that segment is the oldest, every delivery helps to free it.
     retention_wait_end_phy_offset: AtomicU64,
 }
 
@@ -241,7 +243,7 @@ impl DueMessageDeliverer {
 
     /// Records that the segment ending at `segment_end` cannot be deleted while any delivery is
     /// stalled.
-    pub(super) fn blocks_retention(&self, segment_end: u64) {
+    pub(super) fn note_blocked_retention(&self, segment_end: u64) {
         self.retention_wait_end_phy_offset
             .store(segment_end, Ordering::Relaxed);
     }
@@ -278,8 +280,9 @@ impl DueMessageDeliverer {
             .is_ok_and(|topic| self.state_log.is_deleted(topic, record.physical_offset))
     }
 
-    /// Prepares a record for delivery to its real topic and queue. Returns `None` if that topic is
-    /// invalid or was deleted, or if the record has already been delivered.
+    /// Prepares a record for delivery to its real topic and queue, with `properties` in place of
+    /// its own. Returns `None` if that topic is invalid, is the half message topic or was deleted,
+    /// or if the record has already been delivered.
     pub(super) fn restore<'a>(
         &self,
         record: MessageRecordView<'a>,
@@ -288,8 +291,8 @@ impl DueMessageDeliverer {
         let text = |name| text_property(&record, name);
         let topic = text(property::REAL_TOPIC);
 
-        // Revalidate the topic name, because it becomes a directory name. Upstream also drops
-        // delayed half messages (`messageTimeup`).
+        // Revalidate the topic name, because it becomes a directory name. Drop delayed half
+        // messages too, as upstream's `messageTimeup` does.
         if topic == TRANS_HALF_TOPIC || validate_name(topic).is_err() {
             tracing::error!(topic, "a delayed message has no topic to go to; dropped");
             return None;
@@ -366,8 +369,11 @@ impl DueMessageDeliverer {
             .map_err(DueMessageDeliveryError::Escape)
     }
 
-    /// Appends the messages to this broker's log. Returns the position at which the last one ends,
-    /// or 0 if none was stored.
+    /// Appends the messages to this broker's log, together with `progress` if it is given. Returns
+    /// the position at which the last one ends, or 0 if none was stored.
+    ///
+    /// A message that can never be stored is dropped. `progress` is then not appended, and the
+    /// caller must record it.
     pub(super) fn store(
         &self,
         messages: &[DueDelayedMessage<'_>],
@@ -408,9 +414,12 @@ impl DueMessageDeliverer {
             return Ok(0);
         }
 
+        // A topic may have fewer queues than when the message was sent, so map the queue id to a
+        // queue that still exists.
         let open_queue = |message: &DueDelayedMessage<'_>| {
             let topic = self.topics.get(message.topic);
-            let queue_id = topic.map_or(message.queue_id, |t| t.queue_now(message.queue_id));
+            let queue_id =
+                topic.map_or(message.queue_id, |t| t.existing_queue_id(message.queue_id));
             self.store.queue(message.topic, queue_id)
         };
         let queues = messages
@@ -427,13 +436,17 @@ impl DueMessageDeliverer {
         let priority = self.priority(&messages[0]);
         let appended = match progress {
             Some(progress) => {
-                let source = |m: &DueDelayedMessage<'_>| m.record.physical_offset.unsigned_abs();
-                let sources = messages.iter().map(source).collect();
+                // The state log needs the positions of the waiting records that are now delivered.
+                let source_offset =
+                    |m: &DueDelayedMessage<'_>| m.record.physical_offset.unsigned_abs();
+                let source_offsets = messages.iter().map(source_offset).collect();
                 self.state_log
-                    .append_delivery(priority, &puts, sources, progress)?
+                    .append_delivery(priority, &puts, source_offsets, progress)?
             }
             None => self.store.append_with(priority, &puts)?,
         };
+
+        // Write the appended records and dispatch them to their queues.
         self.store.drive();
 
         // Update the statistics once per run of messages with the same topic.

@@ -37,12 +37,13 @@ use crate::config_file;
 use crate::config_file::ConfigFileWriter;
 use crate::metadata::offset::push_integer_map;
 use crate::metadata::topic::SCHEDULE_TOPIC;
-use crate::service::{CLOCK_CHECK_INTERVAL, Service, ServiceNextStepSchedule, ServiceWakeupSignal};
+use crate::service::{CLOCK_CHECK_INTERVAL, NextStep, Service, ServiceWakeupSignal};
 use crate::state_log::DelayProgress;
 
-/// A due time that is too late by at most this much is not treated as a clock rollback, because a
-/// message may be slightly newer than the last clock reading.
-const SMALL_STEP_MS: i64 = 1_000;
+/// How far a due time may lie beyond "now plus the level's delay" before it indicates a clock
+/// rollback. A tolerance is needed because a message may be slightly newer than the last clock
+/// reading.
+const CLOCK_ROLLBACK_TOLERANCE_MS: i64 = 1_000;
 /// How long shutdown or retention waits for delivered messages to be flushed. On a timeout,
 /// shutdown keeps the older offsets, and retention keeps the segment.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -118,6 +119,7 @@ pub struct ScheduleMessageService {
 
 #[derive(Debug, Default)]
 struct LevelProgress {
+    /// The queue offset of each level's first undelivered message.
     offsets: QueueOffsetsByDelayLevel,
     /// The offsets up to which delivered messages are visible to consumers. In a dledger group,
     /// later deliveries may still be lost.
@@ -130,11 +132,13 @@ struct LevelProgress {
     version: DataVersion,
     /// The log position at which the last delivered message ends.
     delivered_end_phy_offset: u64,
+    /// Whether the offsets have changes that no checkpoint includes yet.
     dirty: bool,
     /// Whether the offsets came from the state log and have not been saved to the file yet.
     is_only_in_state_log: bool,
-    /// A log position, and the file content to save once the log is flushed up to it. The content
-    /// is fixed in advance, because under steady traffic the newest delivery is never on disk.
+    /// A log position, and the file content to save once the log is flushed up to that position.
+    /// The content is captured in advance: under steady traffic the newest delivery is never on
+    /// disk, so the current offsets could never be saved.
     pending_checkpoint: Option<(u64, String)>,
 }
 
@@ -149,7 +153,7 @@ impl Service for ScheduleMessageWorker {
         &self.schedule.signal
     }
 
-    fn step(&mut self) -> ServiceNextStepSchedule {
+    fn step(&mut self) -> NextStep {
         self.schedule.step(&mut self.state, &self.destination)
     }
 
@@ -193,6 +197,8 @@ struct DelayLevelClockRollback {
 }
 
 impl ScheduleMessageService {
+    /// Creates the service with the offsets from `path`, which is `config/delayOffset.json`. If the
+    /// file is missing, every level starts at its first message.
     pub fn load(
         path: PathBuf,
         levels: DelayLevels,
@@ -202,7 +208,7 @@ impl ScheduleMessageService {
         config_writer: Arc<ConfigFileWriter>,
         persist_interval_ms: i64,
     ) -> Result<Self, config_file::ConfigFileError> {
-        let wrapper: DelayOffsetSerializeWrapper = config_file::read(&path)?.unwrap_or_default();
+        let saved: DelayOffsetSerializeWrapper = config_file::read(&path)?.unwrap_or_default();
 
         Ok(Self {
             deliverer,
@@ -215,9 +221,9 @@ impl ScheduleMessageService {
             timer_precision_ms: None,
             expiring_below_phy_offset: AtomicU64::new(0),
             progress: Mutex::new(LevelProgress {
-                confirmed_offsets: wrapper.offset_table.clone(),
-                offsets: wrapper.offset_table,
-                version: wrapper.data_version.unwrap_or_default(),
+                confirmed_offsets: saved.offset_table.clone(),
+                offsets: saved.offset_table,
+                version: saved.data_version.unwrap_or_default(),
                 ..LevelProgress::default()
             }),
             signal: Arc::default(),
@@ -296,13 +302,15 @@ impl ScheduleMessageService {
         }
     }
 
-    /// Whether retention may delete the log below `log_end`: all its delayed messages are
-    /// delivered, and the delivered copies are flushed. If some still wait, the worker is asked to
-    /// move them. Blocks.
+    /// Whether retention may delete the log below `log_end`: all delayed messages in that part have
+    /// left their levels, and their copies are flushed. Blocks while it waits for the flush.
+    ///
+    /// If some messages still wait there, returns false and asks the worker to convert them to
+    /// timer messages, which copies them to the end of the log.
     pub fn can_release(&self, log_end: u64) -> bool {
         let (confirmed_offsets, delivered_end) = {
             let mut progress = self.progress.lock();
-            progress.mark_visible(self.store.confirm_offset());
+            progress.confirm_up_to(self.store.confirm_offset());
             (
                 progress.confirmed_offsets.clone(),
                 progress.delivered_end_phy_offset,
@@ -316,14 +324,15 @@ impl ScheduleMessageService {
             })
             .sum();
         let Ok(bytes) = pending_bytes else {
+            // Keep the log if it is unknown whether messages wait in it.
             return false;
         };
         if bytes == 0 {
             return self.store.wait_flushed(delivered_end, FLUSH_TIMEOUT);
         }
 
-        // Move the messages only if all of them fit. Copying just some would free nothing, and
-        // would use up the space that consumers need.
+        // Ask for the conversion only if the disk has room for all copies. Copying just some would
+        // free nothing, and would use up the space that consumers need.
         let priority = AppendPriority::Essential;
         if self.store.check_writable(priority, || bytes).is_ok() {
             self.expiring_below_phy_offset
@@ -364,7 +373,7 @@ impl ScheduleMessageService {
     /// format.
     pub fn encode_for_slaves(&self) -> String {
         let mut progress = self.progress.lock();
-        progress.mark_visible(self.store.confirm_offset());
+        progress.confirm_up_to(self.store.confirm_offset());
         progress.encode()
     }
 
@@ -462,7 +471,7 @@ impl ScheduleMessageService {
     fn take_checkpoint(&self) {
         let mut progress = self.progress.lock();
         if progress.dirty {
-            progress.mark_visible(self.store.confirm_offset());
+            progress.confirm_up_to(self.store.confirm_offset());
             progress.dirty = !progress.unconfirmed_deliveries.is_empty();
             progress.version.next_version(self.clock.now_ms());
             progress.pending_checkpoint =
@@ -485,7 +494,7 @@ impl ScheduleMessageService {
     /// leader. Those messages will be delivered again.
     pub fn roll_back(&self) {
         let mut progress = self.progress.lock();
-        progress.mark_visible(self.store.confirm_offset());
+        progress.confirm_up_to(self.store.confirm_offset());
         let confirmed_offsets = progress.confirmed_offsets.clone();
         progress.replace(confirmed_offsets);
         progress.dirty = true;
@@ -493,12 +502,12 @@ impl ScheduleMessageService {
 
     /// Delivers one batch of each level, saves the offsets if it is time, and returns when to run
     /// again.
-    fn step(
-        &self,
-        state: &mut WorkerState,
-        target: &DueMessageDestination,
-    ) -> ServiceNextStepSchedule {
-        // If retention wants another segment, idle levels may have messages to convert to timers.
+    ///
+    /// The offsets are saved in two phases. A checkpoint is taken once per `persist_interval`, and
+    /// is saved when the log has flushed the deliveries that it covers.
+    fn step(&self, state: &mut WorkerState, target: &DueMessageDestination) -> NextStep {
+        // If retention wants to delete another segment, idle levels may have messages to convert to
+        // timer messages, so examine all levels again.
         let expiring_below = self.expiring_below_phy_offset.load(Ordering::Relaxed);
         if state.expiring_below_phy_offset != expiring_below {
             state.expiring_below_phy_offset = expiring_below;
@@ -511,7 +520,8 @@ impl ScheduleMessageService {
         let now = self.clock.now_ms();
         let has_more_work = self.deliver_all_levels(state, now, target);
 
-        // Dropped messages advance the offsets without leaving a record in the log.
+        // Dropped messages advance the offsets without leaving a record in the log, so report the
+        // offsets to the state log separately.
         self.deliverer.note_progress(&self.delivery_progress());
 
         let monotonic = self.clock.monotonic();
@@ -521,29 +531,37 @@ impl ScheduleMessageService {
             next_persist_at = monotonic + self.persist_interval;
             state.next_persist_at = Some(next_persist_at);
         }
+
         let save_at = if self.save_checkpoint() {
+            // The checkpoint still waits for its flush, so poll for that.
             self.store.request_flush();
             Some(now + CHECKPOINT_POLL_MS)
         } else {
+            // Come back for the next checkpoint only if there will be something to save.
             let is_dirty = self.progress.lock().dirty;
             is_dirty.then(|| now + millis(next_persist_at.saturating_sub(monotonic)))
         };
 
         if has_more_work {
-            return ServiceNextStepSchedule::Again;
+            return NextStep::Again;
         }
+
+        // Sleep until an idle level needs attention or the offsets must be saved.
         let idle_ends = state.idle_period_by_level.values().map(|period| period.end);
         let Some(wake_at) = idle_ends.chain(save_at).min() else {
-            return ServiceNextStepSchedule::Idle;
+            return NextStep::Idle;
         };
 
-        // Use `After` rather than `At`, because a step has to notice when the clock is set back.
+        // Use a bounded `After` rather than `At`. If the wall clock is set back, `At` would sleep
+        // longer, and no step would run to notice the rollback.
         let wait_ms = u64::try_from(wake_at - self.clock.now_ms()).unwrap_or(0);
-        ServiceNextStepSchedule::After(Duration::from_millis(wait_ms).min(CLOCK_CHECK_INTERVAL))
+        NextStep::After(Duration::from_millis(wait_ms).min(CLOCK_CHECK_INTERVAL))
     }
 
     /// Delivers one batch of each level that is not idle. Returns whether some level may have more
     /// due messages.
+    ///
+    /// A level becomes idle until its first message is due, or after a failure until the retry.
     fn deliver_all_levels(
         &self,
         state: &mut WorkerState,
@@ -563,10 +581,10 @@ impl ScheduleMessageService {
 
             idle_periods.remove(&level);
             match self.deliver_level(level, now, &mut state.clock_rollbacks, target) {
-                Ok(ServiceNextStepSchedule::At(due_at)) => {
+                Ok(NextStep::At(due_at)) => {
                     idle_periods.insert(level, now..due_at);
                 }
-                Ok(next) => has_more_work |= next == ServiceNextStepSchedule::Again,
+                Ok(next) => has_more_work |= next == NextStep::Again,
                 Err(failure) => {
                     tracing::warn!(level, %failure, "cannot deliver delayed messages; will try again");
                     idle_periods.insert(level, now..now + millis(failure.retry_delay()));
@@ -577,15 +595,18 @@ impl ScheduleMessageService {
     }
 
     /// Delivers the due messages of a level, at most one batch.
+    ///
+    /// Returns when the level needs attention again: `At` the due time of its first waiting
+    /// message, `Again` if more messages may be ready, or `Idle` until a message arrives.
     fn deliver_level(
         &self,
         level: i32,
         now: i64,
         rollbacks: &mut BTreeMap<i32, DelayLevelClockRollback>,
         target: &DueMessageDestination,
-    ) -> Result<ServiceNextStepSchedule, DueMessageDeliveryError> {
+    ) -> Result<NextStep, DueMessageDeliveryError> {
         let Some(queue) = self.store.find_queue(SCHEDULE_TOPIC, queue_of_level(level)) else {
-            return Ok(ServiceNextStepSchedule::Idle);
+            return Ok(NextStep::Idle);
         };
         let (recorded_offset, generation) = {
             let progress = self.progress.lock();
@@ -593,8 +614,9 @@ impl ScheduleMessageService {
             (offset, progress.generation)
         };
 
-        // Retention may have raised the queue's minimum offset. Every other mismatch was corrected
-        // before the first message arrived.
+        // Clamp the offset to the queue, because retention may have raised the queue's minimum
+        // offset. `correct_offsets` has fixed every other mismatch before the first message
+        // arrived.
         let min_offset = queue.min_offset();
         let max_offset = queue.max_offset();
         let offset = self.correct(level, recorded_offset, (min_offset, max_offset), generation);
@@ -604,10 +626,13 @@ impl ScheduleMessageService {
         if batch.is_empty() {
             return Ok(next);
         }
+
+        // Limit the batch's size in bytes. The messages that are cut off are ready for the next
+        // step.
         let max_len = batch_len(batch.iter().map(|message| message.phy_offset_and_size.1));
         if max_len < batch.len() {
             batch.truncate(max_len);
-            next = ServiceNextStepSchedule::Again;
+            next = NextStep::Again;
         }
 
         let next_offset = offset + i64::try_from(batch.len()).unwrap_or(0);
@@ -615,16 +640,19 @@ impl ScheduleMessageService {
         let log_end = self.deliver(&batch, &progress, target)?;
         self.advance(level, next_offset, log_end, generation);
 
+        // After a delivery, look at the level again at once, unless its next due time is known.
         Ok(match next {
-            ServiceNextStepSchedule::At(_) => next,
-            _ => ServiceNextStepSchedule::Again,
+            NextStep::At(_) => next,
+            _ => NextStep::Again,
         })
     }
 
     /// Finds the messages at the start of `backlog`, a level's undelivered queue offsets, that can
     /// leave the level now: those that are due, and those that must become timer messages.
     ///
-    /// Also returns when the level needs attention again after these messages.
+    /// Also returns why the search ended, as the level's next step: `At` the due time of a message
+    /// that must wait, `Idle` if there is no further visible message, or `Again` if more may
+    /// follow.
     fn find_ready_messages(
         &self,
         level: i32,
@@ -632,7 +660,7 @@ impl ScheduleMessageService {
         now: i64,
         rollbacks: &mut BTreeMap<i32, DelayLevelClockRollback>,
         target: &DueMessageDestination,
-    ) -> Result<(Vec<DelayedMessageRef>, ServiceNextStepSchedule), ReadError> {
+    ) -> Result<(Vec<DelayedMessageRef>, NextStep), ReadError> {
         let queue_id = queue_of_level(level);
         let entries = self.store.query_consume_queue(
             SCHEDULE_TOPIC,
@@ -641,9 +669,10 @@ impl ScheduleMessageService {
             BATCH_MESSAGES,
         )?;
         if entries.is_empty() {
-            return Ok((Vec::new(), ServiceNextStepSchedule::Idle));
+            return Ok((Vec::new(), NextStep::Idle));
         }
 
+        // In the schedule topic, a ConsumeQueue entry holds the due time in place of the tag hash.
         let is_own_log = matches!(target, DueMessageDestination::OwnLog);
         let mut messages = Vec::new();
         for (offset, (phy_offset, size, stored_due_at)) in (backlog.start..).zip(entries) {
@@ -657,7 +686,9 @@ impl ScheduleMessageService {
                 rollbacks,
             );
 
-            // A message that is not due yet can leave only as a timer message in this broker's log.
+            // A message that is not due yet can leave only by becoming a timer message in this
+            // broker's log. If it cannot, stop here: the later messages of the level are not due
+            // either.
             let is_early = due_at > now;
             let timer_due_ms = if is_early && is_own_log {
                 self.timer_slot(phy_offset, due_at)?
@@ -665,12 +696,13 @@ impl ScheduleMessageService {
                 None
             };
             if is_early && timer_due_ms.is_none() {
-                return Ok((messages, ServiceNextStepSchedule::At(due_at)));
+                return Ok((messages, NextStep::At(due_at)));
             }
 
-            // A message is in its queue before it is visible. Its arrival will wake this thread.
+            // A message is in its queue a moment before it is visible. Stop at such a message: this
+            // thread is woken when it becomes visible.
             if !self.store.is_visible(phy_offset, size) {
-                return Ok((messages, ServiceNextStepSchedule::Idle));
+                return Ok((messages, NextStep::Idle));
             }
 
             messages.push(DelayedMessageRef {
@@ -678,7 +710,7 @@ impl ScheduleMessageService {
                 timer_due_ms,
             });
         }
-        Ok((messages, ServiceNextStepSchedule::Again))
+        Ok((messages, NextStep::Again))
     }
 
     /// The timer slot for the message at log position `position`, if its segment is expiring and it
@@ -721,10 +753,13 @@ impl ScheduleMessageService {
             .get(&level)
             .copied()
             .filter(|rollback| offset < rollback.end_queue_offset);
-        if known_rollback.is_none() && due_at <= now + delay + SMALL_STEP_MS {
+        let is_plausible = due_at <= now + delay + CLOCK_ROLLBACK_TOLERANCE_MS;
+        if known_rollback.is_none() && is_plausible {
             return due_at;
         }
 
+        // The message was sent before a rollback. If the rollback is new, it covers all messages
+        // now in the queue, which are due at most one delay from now.
         let rollback = known_rollback.unwrap_or(DelayLevelClockRollback {
             end_queue_offset: queue_end,
             latest_due_at: monotonic + Duration::from_millis(delay.unsigned_abs()),
@@ -733,8 +768,12 @@ impl ScheduleMessageService {
         due_at.min(now + millis(rollback.latest_due_at.saturating_sub(monotonic)))
     }
 
-    /// Delivers the messages to their real topics, or converts them to timer messages. Returns the
-    /// log position at which the last one ends.
+    /// Delivers the messages to their real topics, or converts them to timer messages. Messages
+    /// that cannot be read or restored are dropped. `progress` must already include all of
+    /// `messages`.
+    ///
+    /// Returns the log position at which the last one ends, or 0 if none was stored in this
+    /// broker's log.
     fn deliver(
         &self,
         messages: &[DelayedMessageRef],
@@ -784,7 +823,7 @@ impl ScheduleMessageService {
         progress
             .unconfirmed_deliveries
             .push_back((end, level, offset));
-        progress.mark_visible(self.store.confirm_offset());
+        progress.confirm_up_to(self.store.confirm_offset());
         progress.offsets.insert(level, offset);
         progress.delivered_end_phy_offset = progress.delivered_end_phy_offset.max(end);
         progress.dirty = true;
@@ -793,7 +832,7 @@ impl ScheduleMessageService {
 
 impl LevelProgress {
     /// Confirms the deliveries that end at or before the log position `confirm`.
-    fn mark_visible(&mut self, confirm: u64) {
+    fn confirm_up_to(&mut self, confirm: u64) {
         while let Some(&(end, level, offset)) = self.unconfirmed_deliveries.front()
             && end <= confirm
         {
@@ -812,8 +851,8 @@ impl LevelProgress {
         self.generation += 1;
     }
 
-    /// Encodes the confirmed offsets as JSON. Unconfirmed ones are left out, so that a slave that
-    /// copies the offsets and the log never skips a message that it does not have.
+    /// Encodes the confirmed offsets as JSON. Unconfirmed offsets are left out, because their
+    /// deliveries may still be lost. A slave that copied them would never deliver those messages.
     fn encode(&self) -> String {
         let version = json::to_string(&self.version);
         let mut out = format!("{{\"dataVersion\":{version},\"offsetTable\":");

@@ -36,7 +36,7 @@ use super::delivery::{
     BATCH_MESSAGES, DueDelayedMessage, DueMessageDeliverer, DueMessageDeliveryError,
     DueMessageDestination, RETRY_AFTER, batch_len,
 };
-use crate::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal};
+use crate::service::{NextStep, Service, ServiceWakeupSignal};
 use crate::state_log::DelayProgress;
 
 /// The most by which another member's clock is expected to be ahead.
@@ -89,7 +89,8 @@ pub struct TimerMessageService {
     progress: Mutex<TimerDeliveryProgress>,
     inbox: Mutex<TimerInbox>,
     signal: Arc<ServiceWakeupSignal>,
-    /// Held by the worker during a step that delivers, so that [`Self::end_delivery`] can wait for it.
+    /// Held by the worker during a step that delivers, so that [`Self::end_delivery`] can wait for
+    /// it.
     delivery_lock: Mutex<()>,
 }
 
@@ -98,7 +99,7 @@ pub struct TimerMessageService {
 struct TimerInbox {
     /// Where this broker delivers to, or `None` if another broker delivers.
     destination: Option<DueMessageDestination>,
-    /// Whether deliveries that are not visible yet may have been lost.
+    /// Whether deliveries that are not visible yet may have been lost with a leader.
     may_have_lost_deliveries: bool,
     peer_progress: Option<PeerBrokerTimerProgress>,
     /// A part of the log that should be deleted but contains waiting messages.
@@ -137,10 +138,11 @@ impl PeerBrokerTimerProgress {
         }
     }
 
-    /// Decodes a response to request code 60.
+    /// Decodes a response to request code 60. Returns `None` if it is malformed.
     ///
-    /// RocketCluster brokers append their exact progress and its required log position to
-    /// upstream's fields. For other brokers, `end` is used as the required position.
+    /// The response begins with upstream's checkpoint. A RocketCluster broker appends its exact
+    /// progress and then the required log position, in 8 bytes. For a response without this
+    /// extension, the progress is derived from the checkpoint, and `end` is the required position.
     pub fn decode(response: &[u8], end: u64, from_master: bool) -> Option<Self> {
         let extension = response.get(TimerCheckpoint::LEN..).unwrap_or_default();
         if let Some((progress, required_offset)) = extension.split_last_chunk::<8>()
@@ -168,7 +170,7 @@ impl PeerBrokerTimerProgress {
 
     /// Whether this progress should be ignored, because it comes from a slave and is not ahead of
     /// `other`.
-    fn is_behind(&self, other: &TimerDeliveryProgress) -> bool {
+    fn is_outdated_by(&self, other: &TimerDeliveryProgress) -> bool {
         !self.from_master && !self.progress.is_after(other)
     }
 }
@@ -184,14 +186,14 @@ impl Service for TimerWorker {
         &self.timers.signal
     }
 
-    fn step(&mut self) -> ServiceNextStepSchedule {
+    fn step(&mut self) -> NextStep {
         let work = match &mut self.state {
             Some(work) => work,
             None => match self.timers.open() {
                 Ok(work) => self.state.insert(work),
                 Err(error) => {
                     tracing::error!(%error, "the timer index cannot be opened, so no timer message is delivered; will try again");
-                    return ServiceNextStepSchedule::Retry(RETRY_AFTER);
+                    return NextStep::Retry(RETRY_AFTER);
                 }
             },
         };
@@ -200,7 +202,7 @@ impl Service for TimerWorker {
             if !matches!(failure, DueMessageDeliveryError::Busy(_)) {
                 tracing::warn!(%failure, "cannot deliver timer messages; will try again");
             }
-            ServiceNextStepSchedule::Retry(failure.retry_delay())
+            NextStep::Retry(failure.retry_delay())
         })
     }
 
@@ -296,7 +298,7 @@ impl TimerMessageService {
     /// is held back until delivery stops.
     pub fn apply_peer_progress(&self, peer: PeerBrokerTimerProgress) {
         self.wake(|inbox| match inbox.peer_progress {
-            Some(pending) if peer.is_behind(&pending.progress) => {}
+            Some(pending) if peer.is_outdated_by(&pending.progress) => {}
             _ => inbox.peer_progress = Some(peer),
         });
     }
@@ -307,16 +309,21 @@ impl TimerMessageService {
         self.wake(|inbox| inbox.may_have_lost_deliveries = true);
     }
 
-    /// Whether retention may delete the range `log`, because no timer message waits in it. If any
-    /// does, the master is asked to copy it to the end of the log.
+    /// Whether retention may delete the range `log`, which is the case if no timer message waits in
+    /// it. Otherwise, asks the worker to copy the waiting messages to the end of the log, which it
+    /// does on a master.
     pub fn can_release(&self, log: Range<u64>) -> bool {
         if !self.settings.enabled {
             return true;
         }
 
-        // Lock the index first, so that an index being rebuilt is never paired with older progress.
+        // Lock the index before reading the progress, so that an index that is being rebuilt is
+        // never paired with the progress from before the rebuild.
         let index = self.index.lock();
         let progress = *self.progress.lock();
+
+        // A message can wait in the range in two ways. First, it may not be indexed yet. The queue
+        // is in log order, so checking the first unindexed record is enough.
         let Ok(unindexed) =
             self.store
                 .query_consume_queue(TIMER_TOPIC, 0, progress.queue_offset, 1)
@@ -326,9 +333,11 @@ impl TimerMessageService {
         let has_unindexed = unindexed
             .first()
             .is_some_and(|(position, ..)| log.contains(&position.unsigned_abs()));
+
+        // Second, it may be in the index and not delivered yet.
         let indexed = match &*index {
             Some(index) => index.only_in(progress.read_time_ms, log.clone()),
-            // The index is not open yet.
+            // The index is not open yet, so deleting is safe only if the timer topic is unused.
             None => return self.store.max_offset(TIMER_TOPIC, 0) == 0,
         };
         drop(index);
@@ -346,8 +355,9 @@ impl TimerMessageService {
             return true;
         }
 
-        // Copies are made only between two slots, so any stalled delivery now blocks retention.
-        self.deliverer.blocks_retention(log.end);
+        // The worker copies only when no slot is partly delivered, so from now on any stalled
+        // delivery blocks retention. Tell the deliverer, so that it may use the disk's reserve.
+        self.deliverer.note_blocked_retention(log.end);
         self.wake(|inbox| inbox.expiring_commit_log_range = Some(log));
         false
     }
@@ -391,8 +401,8 @@ impl TimerMessageService {
         (overdue_ms.max(0) / 1000, unindexed_count.max(0))
     }
 
-    /// The number of messages that are still to be delivered. It is an overestimate while some
-    /// records are not indexed yet. Returns `None` if the index is not open or cannot be read.
+    /// The number of messages that are still to be delivered. Every unindexed record counts as one,
+    /// so the result may be too high. Returns `None` if the index is not open or cannot be read.
     /// Reads the whole index.
     ///
     /// Returns `Some(0)` while timers are disabled, even if the store holds timer messages.
@@ -405,7 +415,8 @@ impl TimerMessageService {
         let unindexed_count = self.delivery_lag().1;
         let progress = *self.progress.lock();
 
-        // Count slot by slot, because a recall cancels only messages of its own slot.
+        // Count slot by slot, because a recall cancels only messages of its own slot. The entries
+        // come in order of due time, so a new due time completes the previous slot.
         let mut waiting_count = 0;
         let mut slot: Vec<TimerIndexEntry> = Vec::new();
         let visit_entry = |entry: TimerIndexEntry| {
@@ -422,6 +433,7 @@ impl TimerMessageService {
             .ok()?;
         drop(index);
 
+        // The last slot has not been counted yet.
         Some(waiting_count + self.count_deliverable(slot, &progress).ok()? + unindexed_count)
     }
 
@@ -452,7 +464,7 @@ impl TimerMessageService {
         entries: impl Iterator<Item = &'a TimerIndexEntry>,
         mut visit: impl FnMut(&MessageRecordView<'_>),
     ) -> Result<(), ReadError> {
-        let locations: Vec<_> = entries.map(place).collect();
+        let locations: Vec<_> = entries.map(location_of).collect();
         let mut remaining = locations.as_slice();
         let mut bytes = Vec::new();
 
@@ -526,6 +538,8 @@ impl TimerMessageService {
         let (index, progress) = match saved_progress {
             Some(progress) => (TimerIndex::open(dir, progress.read_time_ms)?, progress),
             None => {
+                // The store is new, or Apache's broker has used it last. Start from its timer
+                // wheel.
                 let mut index = TimerIndex::open(dir, i64::MIN)?;
                 let progress = self.import_timer_wheel(&mut index, &upstream_files, checkpoint)?;
                 files.sync(&progress)?;
@@ -554,15 +568,19 @@ impl TimerMessageService {
             peer_progress: TimerDeliveryProgress::default(),
             pending_peer_progress: None,
             destination: None,
-            entries_to_roll: VecDeque::new(),
-            last_rolled_end_phy_offset: 0,
-            timer_topic_max_offset_sample: None,
+            entries_to_copy: VecDeque::new(),
+            last_copy_end_phy_offset: 0,
+            queue_end_sample: None,
             seen_log_truncation_count: None,
         })
     }
 
     /// Replaces the content of `index` with the waiting messages of Apache's timer wheel, and
     /// returns the progress from which to continue.
+    ///
+    /// The wheel is unreliable if it has no `checkpoint`, or if Apache's broker kept its timers in
+    /// RocksDB. The index then stays empty, and the progress starts at queue offset 0, so that the
+    /// whole timer topic is indexed.
     fn import_timer_wheel(
         &self,
         index: &mut TimerIndex,
@@ -587,8 +605,8 @@ impl TimerMessageService {
             return Err(error.into());
         }
 
-        if self.settings.rocksdb_enabled || !has_checkpoint {
-            // The wheel cannot be relied on, so the whole timer topic is read instead.
+        let is_wheel_unreliable = self.settings.rocksdb_enabled || !has_checkpoint;
+        if is_wheel_unreliable {
             entries.clear();
         }
         index.add(&entries)?;
@@ -600,7 +618,9 @@ impl TimerMessageService {
             );
         }
 
-        // Upstream's `TimerMessageStore.recover` also uses the lower of the two offsets.
+        // Resume at the lower of the checkpoint's own offset and its master's, as upstream's
+        // `TimerMessageStore.recover` does. A master offset of 0 is unset. Without a checkpoint,
+        // both are 0.
         let queue_offset = match checkpoint.master_timer_queue_offset {
             _ if self.settings.rocksdb_enabled => 0,
             0 => checkpoint.timer_queue_offset,
@@ -626,15 +646,17 @@ impl TimerMessageService {
 
     /// Runs one step of the worker: applies the inputs from other threads, indexes new records,
     /// delivers due messages, copies messages out of an expiring segment, and saves the progress.
-    fn step(
-        &self,
-        work: &mut TimerWorkerState,
-    ) -> Result<ServiceNextStepSchedule, DueMessageDeliveryError> {
+    /// Returns when to run again.
+    ///
+    /// Every member indexes and saves. Only a master, or a slave that acts for it, delivers, and
+    /// only a master copies.
+    fn step(&self, work: &mut TimerWorkerState) -> Result<NextStep, DueMessageDeliveryError> {
         // Bring the progress up to date with what has happened since the last step.
         let inputs = self.take_inputs(work);
         self.check_index(work)?;
         if inputs.may_have_lost_deliveries {
-            work.settle(self.store.confirm_offset());
+            // Return to the confirmed progress, so that later messages are delivered again.
+            work.confirm_up_to(self.store.confirm_offset());
             self.resume_from(work, work.confirmed_progress.1)?;
         }
         self.follow_peer(work, inputs.peer_progress)?;
@@ -644,65 +666,78 @@ impl TimerMessageService {
 
         let is_delivering = inputs.destination.is_some();
         let is_master = matches!(inputs.destination, Some(DueMessageDestination::OwnLog));
-        if is_delivering && work.destination.is_none() {
+        let starts_delivering = is_delivering && work.destination.is_none();
+        if starts_delivering {
+            // Records past the progress may have been indexed without being delivered, even if
+            // they were overdue. Read them again.
             self.resume_from(work, work.progress)?;
         }
         work.destination = inputs.destination;
 
-        // Check the inbox again under the lock, because `end_delivery` may have returned meanwhile.
+        // `end_delivery` waits for this lock, but may have returned since the inputs were taken.
+        // Check the inbox again under the lock, so that nothing is delivered after that return.
         let _delivery_guard = is_delivering.then(|| self.delivery_lock.lock());
         if is_delivering && self.inbox.lock().destination.is_none() {
-            return Ok(ServiceNextStepSchedule::Again);
+            return Ok(NextStep::Again);
         }
 
         let expiring_range = inputs.expiring_commit_log_range;
         let now = self.clock.now_ms();
         if is_delivering && now < work.progress.read_time_ms {
-            // The clock is behind the progress. If the gap is small, waiting costs less than
-            // rebuilding the index on every member. The expiring range is kept for the next step.
+            // The clock is behind the progress. A small gap may be clock skew between members, so
+            // wait it out, and put the expiring range back for the next step. A larger gap is a
+            // clock rollback, which makes every member rebuild its index.
             if now + MAX_CLOCK_SKEW_MS >= work.progress.read_time_ms {
                 let mut inbox = self.inbox.lock();
                 inbox.expiring_commit_log_range =
                     inbox.expiring_commit_log_range.take().or(expiring_range);
-                return Ok(ServiceNextStepSchedule::At(work.progress.read_time_ms));
+                return Ok(NextStep::At(work.progress.read_time_ms));
             }
-            self.clock_set_back(work, now)?;
+            self.handle_clock_rollback(work, now)?;
         }
 
+        // A slot may be delivered only when all its recalls are indexed. Sample the end of the
+        // timer topic and the time, unless an earlier sample is still pending, and index a batch.
         let queue = self.store.find_queue(TIMER_TOPIC, 0);
         let (queue_start, queue_end) =
             queue.map_or((0, 0), |queue| (queue.min_offset(), queue.end_offset()));
-        let (sampled_end, sampled_at) = *work
-            .timer_topic_max_offset_sample
-            .get_or_insert((queue_end, now));
+        let (sampled_end, sampled_at) = *work.queue_end_sample.get_or_insert((queue_end, now));
         let has_unindexed = self.index_arrivals(work, now)?;
 
-        // Deliver only when the index has reached the sampled end, and so has all recalls up to the
-        // sample's time. Until then, the arrival of the missing records wakes this thread.
-        let mut next = ServiceNextStepSchedule::Idle;
-        if work.indexed_queue_offset.max(queue_start) >= sampled_end.min(queue_end) {
-            work.timer_topic_max_offset_sample = None;
+        // Once the index has reached the sampled end, it has all recalls up to `sampled_at`, so
+        // deliver the slots up to that time. Until then, the missing records wake this thread as
+        // they arrive.
+        let mut next = NextStep::Idle;
+        let has_reached_sample =
+            work.indexed_queue_offset.max(queue_start) >= sampled_end.min(queue_end);
+        if has_reached_sample {
+            work.queue_end_sample = None;
             if let Some(target) = work.destination.clone() {
                 next = self.deliver_due(work, sampled_at.min(now), now, &target)?;
             }
         }
+
+        // Progress can advance without a delivery that logs it, so report it to the state log
+        // separately, unless the timer topic is unused.
         if is_master && queue_end > 0 {
-            self.deliverer.note_progress(&work.to_log(work.progress));
+            self.deliverer
+                .note_progress(&work.progress_for_state_log(work.progress));
         }
 
-        // A slave that acts for its master does not copy messages to the end of its log.
+        // Only a master copies. A slave that acts for its master never writes to its own log.
         let has_copied = is_master && self.copy_expiring(work, expiring_range, has_unindexed)?;
         if has_unindexed || has_copied {
-            next = ServiceNextStepSchedule::Again;
+            next = NextStep::Again;
         }
 
+        // If some progress remains to be saved, run again no later than when that is due.
         let Some(save_delay) = self.save(work)? else {
             return Ok(next);
         };
         let save_at = now + i64::try_from(save_delay.as_millis()).unwrap_or(i64::MAX);
         Ok(match next {
-            ServiceNextStepSchedule::Idle => ServiceNextStepSchedule::At(save_at),
-            ServiceNextStepSchedule::At(due_at) => ServiceNextStepSchedule::At(due_at.min(save_at)),
+            NextStep::Idle => NextStep::At(save_at),
+            NextStep::At(due_at) => NextStep::At(due_at.min(save_at)),
             sooner => sooner,
         })
     }
@@ -740,8 +775,9 @@ impl TimerMessageService {
             peer.required_phy_offset <= self.store.confirm_offset()
         };
 
-        // Pending progress is not replaced by newer progress that is unusable, too. Under load, the
-        // newest progress would always be ahead of the local log.
+        // Prefer the latest progress if it is usable, and otherwise keep the pending one. Under
+        // load, the latest progress is always ahead of the local log, so always replacing the
+        // pending one would never adopt any.
         work.pending_peer_progress = latest
             .filter(is_usable)
             .or(work.pending_peer_progress)
@@ -751,7 +787,8 @@ impl TimerMessageService {
         };
         work.pending_peer_progress = None;
 
-        if work.destination.is_none() && !peer.is_behind(&work.progress) {
+        // A broker that delivers keeps its own progress.
+        if work.destination.is_none() && !peer.is_outdated_by(&work.progress) {
             work.peer_progress = peer.progress;
             self.sync_from_master(work)?;
         }
@@ -773,15 +810,15 @@ impl TimerMessageService {
 
         // Earlier copies must be in the index before new ones are planned.
         let is_index_complete =
-            !has_unindexed && self.store.confirm_offset() >= work.last_rolled_end_phy_offset;
+            !has_unindexed && self.store.confirm_offset() >= work.last_copy_end_phy_offset;
         if let Some(range) = expiring_range
             && is_index_complete
-            && work.entries_to_roll.is_empty()
+            && work.entries_to_copy.is_empty()
         {
             self.plan_copies(work, range)?;
         }
 
-        if work.entries_to_roll.is_empty() {
+        if work.entries_to_copy.is_empty() {
             return Ok(false);
         }
         self.copy_batch(work)?;
@@ -821,13 +858,14 @@ impl TimerMessageService {
             return Ok(());
         }
 
-        // Progress must not wait for log positions that have been truncated.
+        // The log may have been truncated. No progress may wait for a position past its new end.
         let log_end = self.store.appended_offset();
         work.unconfirmed_progress
             .retain(|(required_offset, _)| *required_offset <= log_end);
         work.delivered_end_phy_offset = work.delivered_end_phy_offset.min(log_end);
         work.confirmed_progress.0 = work.confirmed_progress.0.min(log_end);
 
+        // A truncation removes the newest records, so it is enough to check the newest entry.
         let newest_entry = self.with_index(|index| Ok(index.newest()))?;
         if newest_entry.is_some_and(|entry| self.is_record_lost(&entry)) {
             tracing::warn!("the timer index does not fit the log: the timer topic is read again");
@@ -843,7 +881,8 @@ impl TimerMessageService {
         let store = &self.store;
         let position = entry.phy_offset;
 
-        // A starting dledger member does not know yet how much of its log is committed.
+        // A starting dledger member does not know yet how much of its log is committed, so a record
+        // in the unconfirmed part is not considered lost.
         let is_unconfirmed = store.is_raft_log()
             && (store.confirm_offset()..store.appended_offset()).contains(&position);
         if position < store.min_phy_offset() || is_unconfirmed {
@@ -864,6 +903,9 @@ impl TimerMessageService {
         work: &mut TimerWorkerState,
         delivered: TimerDeliveryProgress,
     ) -> Result<(), DueMessageDeliveryError> {
+        // The new progress restarts at queue offset 0, so it no longer says which records were
+        // delivered. Keep `delivered` as the peer progress, which indexing also consults, unless
+        // there already is one.
         if work.peer_progress == TimerDeliveryProgress::default() {
             work.peer_progress = delivered;
         }
@@ -872,7 +914,8 @@ impl TimerMessageService {
             ..delivered
         };
 
-        // From now on the files must not count any record as indexed.
+        // Save the new progress before clearing the index. Otherwise, after a crash the files would
+        // count records as indexed that the index no longer has.
         self.with_index(|index| {
             work.progress_files.sync(&progress)?;
             work.progress_files.save(&progress)?;
@@ -881,14 +924,15 @@ impl TimerMessageService {
         })?;
 
         work.delivered_end_phy_offset = 0;
-        work.last_rolled_end_phy_offset = 0;
+        work.last_copy_end_phy_offset = 0;
         work.confirmed_progress = (0, progress);
         work.written_progress = progress;
         work.fsynced_progress = progress;
         self.resume_from(work, progress)
     }
 
-    /// Opens the index again and continues from an earlier progress.
+    /// Continues from `progress`, which may be earlier than the current progress. Reopens the index
+    /// at that point, and discards all work in flight.
     fn resume_from(
         &self,
         work: &mut TimerWorkerState,
@@ -900,6 +944,8 @@ impl TimerMessageService {
             Ok(())
         })?;
 
+        // `progress` replaces all unconfirmed progress. It needs confirmation itself, unless it is
+        // the confirmed progress.
         work.unconfirmed_progress.clear();
         if progress != work.confirmed_progress.1 {
             work.unconfirmed_progress
@@ -908,19 +954,22 @@ impl TimerMessageService {
 
         work.pending_checkpoint = None;
         work.current_slot = None;
-        work.timer_topic_max_offset_sample = None;
-        work.entries_to_roll.clear();
+        work.queue_end_sample = None;
+        work.entries_to_copy.clear();
         work.progress = progress;
         work.indexed_queue_offset = work.indexed_queue_offset.min(progress.queue_offset);
         work.last_indexed_record = None;
         Ok(())
     }
 
-    /// Handles a clock that was set back to before the current progress.
+    /// Handles a clock that was set back to before the current progress: moves the progress back to
+    /// `now`, and rebuilds the index.
     ///
     /// Messages that were due before the clock's former time have been delivered, and must not be
     /// delivered again. Messages sent from now on may be due in that same period, and have to wait.
-    fn clock_set_back(
+    /// The progress tells the two kinds apart by a log position, which it records with the
+    /// rollback.
+    fn handle_clock_rollback(
         &self,
         work: &mut TimerWorkerState,
         now: i64,
@@ -931,28 +980,31 @@ impl TimerMessageService {
             "the clock was set back: timer messages wait for the time that it shows"
         );
 
+        // Records that the previous master has handled count as handled here, too.
         let mut progress = work.progress;
         progress.queue_offset = progress.queue_offset.max(work.peer_progress.queue_offset);
 
-        // Find the log position from which records count as sent after the rollback. Read the
-        // confirm offset first, so that a record that arrives meanwhile lies after it.
+        // Records count as sent after the rollback from the first unindexed one on, or from the
+        // confirm offset if all are indexed. Read the confirm offset first, so that a record that
+        // arrives meanwhile lies after it.
         let confirm_offset = self.store.confirm_offset();
         let offset = progress
             .queue_offset
             .max(self.store.min_offset(TIMER_TOPIC, 0));
         let unindexed = self.store.query_consume_queue(TIMER_TOPIC, 0, offset, 1)?;
-        let log_end = unindexed
+        let rollback_phy_offset = unindexed
             .first()
             .map_or(confirm_offset, |(position, ..)| position.unsigned_abs());
 
         let precision = self.settings.precision_ms;
-        progress.roll_back_clock(now.div_euclid(precision) * precision, log_end);
+        progress.roll_back_clock(now.div_euclid(precision) * precision, rollback_phy_offset);
         work.peer_progress = progress;
         self.rebuild_index(work, progress)
     }
 
-    /// Reads one batch of new records from the timer topic into the index. Overdue messages are
-    /// delivered immediately instead. Returns whether more records remain.
+    /// Reads one batch of new records from the timer topic into the index. If this broker delivers,
+    /// messages whose slot has already passed are delivered immediately instead. Returns whether
+    /// more records remain.
     fn index_arrivals(
         &self,
         work: &mut TimerWorkerState,
@@ -980,7 +1032,8 @@ impl TimerMessageService {
         let arrivals = work.classify_arrivals(records, start_offset);
         let overdue_messages = self.restore_overdue(&arrivals.overdue, now)?;
 
-        // A broker that does not deliver must not advance its progress past the master's.
+        // Advance the progress past the batch. A broker that does not deliver stops at the master's
+        // offset, because the master may not have handled the later records yet.
         let end_offset = start_offset + i64::try_from(locations.len()).unwrap_or(0);
         let queue_offset = match work.destination {
             Some(_) => end_offset,
@@ -991,16 +1044,19 @@ impl TimerMessageService {
             ..work.progress
         };
         let delivered_end = match &work.destination {
-            Some(target) => {
-                self.deliverer
-                    .deliver(&overdue_messages, &work.to_log(progress), target)?
-            }
+            Some(target) => self.deliverer.deliver(
+                &overdue_messages,
+                &work.progress_for_state_log(progress),
+                target,
+            )?,
             None => 0,
         };
 
         self.with_index(|index| index.add(&arrivals.waiting))?;
         work.indexed_queue_offset = end_offset;
         work.last_indexed_record = Some((end_offset - 1, last_position));
+
+        // The progress is confirmed once both the batch and its deliveries are visible.
         work.advance(
             delivered_end.max(last_position + u64::from(last_size)),
             progress,
@@ -1041,7 +1097,8 @@ impl TimerMessageService {
             self.store
                 .query_consume_queue(TIMER_TOPIC, 0, start_offset, BATCH_MESSAGES)?;
 
-        // A record is in its queue a moment before it is visible. Its arrival will wake this thread.
+        // A record is in its queue a moment before it is visible. Its arrival will wake this
+        // thread.
         let mut locations: Vec<(u64, u32)> = entries
             .iter()
             .map(|(position, size, _)| (position.unsigned_abs(), size.unsigned_abs()))
@@ -1077,7 +1134,8 @@ impl TimerMessageService {
     }
 
     /// Whether the key index has a later record for this message: its delivery, its recall, or a
-    /// copy that waits in its place (upstream `Timeline`).
+    /// copy that waits in its place (upstream `Timeline`). A message without a `UNIQ_KEY` or a real
+    /// topic is never superseded.
     fn is_superseded(&self, message: &MessageRecordView<'_>) -> Result<bool, ReadError> {
         let text = |name| std::str::from_utf8(message.property(name)?).ok();
         let (Some(key), Some(topic)) = (text(property::UNIQ_KEY), text(property::REAL_TOPIC))
@@ -1093,6 +1151,7 @@ impl TimerMessageService {
                 && (other.topic == topic.as_bytes() || has_same(property::REAL_TOPIC))
         };
 
+        // A delivery is in the real topic. Recalls and copies are in the timer topic.
         for queried_topic in [topic, TIMER_TOPIC] {
             let matches = self
                 .store
@@ -1107,32 +1166,36 @@ impl TimerMessageService {
 
     /// Delivers one batch of the messages that are due by `complete_until`, the time up to which
     /// the index has all recalls.
+    ///
+    /// Returns `Again` after a batch. If no slot is due, returns when the next one will be, or
+    /// `Idle` if the index is empty.
     fn deliver_due(
         &self,
         work: &mut TimerWorkerState,
         complete_until: i64,
         now: i64,
         target: &DueMessageDestination,
-    ) -> Result<ServiceNextStepSchedule, DueMessageDeliveryError> {
+    ) -> Result<NextStep, DueMessageDeliveryError> {
         let precision = self.settings.precision_ms;
+
         // A slot is delivered when the next one begins, so no message is early.
         let latest_slot_ms = complete_until - precision;
+
+        // Continue with a partly delivered slot, or else take the next due slot from the index.
         let mut slot = match work.current_slot.take() {
             Some(slot) => slot,
             None => match self.with_index(|index| index.take_due(latest_slot_ms))? {
                 Some((due_ms, entries)) => Self::open_slot(due_ms, entries, &work.progress),
                 None => {
                     let next_slot_ms = self.with_index(|index| Ok(index.next()))?;
-                    return Ok(
-                        next_slot_ms.map_or(ServiceNextStepSchedule::Idle, |slot_ms| {
-                            ServiceNextStepSchedule::At(slot_ms + precision)
-                        }),
-                    );
+                    return Ok(next_slot_ms
+                        .map_or(NextStep::Idle, |slot_ms| NextStep::At(slot_ms + precision)));
                 }
             },
         };
 
         if let Err(error) = self.read_cancellations(&mut slot) {
+            // The slot has left the index, so keep it for the retry.
             work.current_slot = Some(slot);
             return Err(error.into());
         }
@@ -1148,6 +1211,8 @@ impl TimerMessageService {
                 Some(next) => (slot.due_ms, next.phy_offset),
                 None => (slot.due_ms + precision, 0),
             };
+
+        // Never move the progress back, even for a slot that lies before it.
         let progress = if read_time_ms >= work.progress.read_time_ms {
             TimerDeliveryProgress {
                 read_time_ms,
@@ -1158,8 +1223,14 @@ impl TimerMessageService {
             work.progress
         };
 
-        // Keep an unfinished slot for the next step, also if the delivery fails.
-        let result = self.deliver_batch(&slot, count, now, &work.to_log(progress), target);
+        // Deliver the batch. Keep an unfinished slot for the next step, even if the delivery fails.
+        let result = self.deliver_batch(
+            &slot,
+            count,
+            now,
+            &work.progress_for_state_log(progress),
+            target,
+        );
         if let Ok(end) = result {
             slot.delivered_count += count;
             work.advance(end, progress);
@@ -1167,7 +1238,7 @@ impl TimerMessageService {
         if slot.delivered_count < slot.entries.len() {
             work.current_slot = Some(slot);
         }
-        result.map(|_| ServiceNextStepSchedule::Again)
+        result.map(|_| NextStep::Again)
     }
 
     /// Finds the messages of a slot that must not be delivered: recalled messages and old copies.
@@ -1185,8 +1256,8 @@ impl TimerMessageService {
         entries: Vec<TimerIndexEntry>,
         progress: &TimerDeliveryProgress,
     ) -> DueSlot {
-        // Recalls cancel messages. If the slot has copies, any record may also supersede an older
-        // copy.
+        // Select the records that may cancel others, for `read_cancellations`. A recall always may.
+        // If the slot has copies, all its records are needed to find the last copy of each message.
         let has_rolled = entries
             .iter()
             .any(|entry| entry.kind == TimerRecordKind::Rolled);
@@ -1207,7 +1278,11 @@ impl TimerMessageService {
         }
     }
 
-    /// Delivers the next `count` messages of a slot. `progress` includes them.
+    /// Delivers the next `count` messages of a slot, except those that are cancelled or gone from
+    /// the log. `progress` must already include them.
+    ///
+    /// Returns the log position at which the last message ends, or 0 if none was stored in this
+    /// broker's log.
     fn deliver_batch(
         &self,
         slot: &DueSlot,
@@ -1217,7 +1292,7 @@ impl TimerMessageService {
         target: &DueMessageDestination,
     ) -> Result<u64, DueMessageDeliveryError> {
         let batch = &slot.entries[slot.delivered_count..][..count];
-        let locations: Vec<_> = batch.iter().map(place).collect();
+        let locations: Vec<_> = batch.iter().map(location_of).collect();
         let mut bytes = Vec::new();
         let ranges = self.store.read_records(&locations, &mut bytes)?;
 
@@ -1235,6 +1310,7 @@ impl TimerMessageService {
                 Some(record) if !slot.cancellations.covers(record.properties) => {
                     due_messages.extend(self.restore(record, now)?)
                 }
+                // The message was recalled, or superseded by a copy.
                 Some(_) => {}
                 None => missing_count += 1,
             }
@@ -1274,7 +1350,7 @@ impl TimerMessageService {
     }
 
     /// Queues the waiting messages in the range `log`, which retention wants to delete, for
-    /// copying.
+    /// copying. Queues nothing if the disk has no room for all of them.
     fn plan_copies(
         &self,
         work: &mut TimerWorkerState,
@@ -1299,19 +1375,25 @@ impl TimerMessageService {
             messages = entries.len(),
             "waiting messages are copied out of a commit log file, so that it can be deleted"
         );
-        work.entries_to_roll = entries.into();
+        work.entries_to_copy = entries.into();
         Ok(())
     }
 
-    /// Copies one batch of the messages that [`Self::plan_copies`] has queued to the end of the
-    /// log.
+    /// Copies one batch of the messages that [`Self::plan_copies`] has queued. The copies go to the
+    /// end of the timer topic, where they wait in place of the originals.
     fn copy_batch(&self, work: &mut TimerWorkerState) -> Result<(), DueMessageDeliveryError> {
+        // Messages that were delivered since they were queued need no copy.
         let progress = work.progress;
-        work.entries_to_roll
+        work.entries_to_copy
             .retain(|entry| !progress.is_delivered(entry.due_ms, entry.phy_offset));
 
-        let count = batch_len(work.entries_to_roll.iter().map(|entry| entry.size));
-        let locations: Vec<_> = work.entries_to_roll.iter().take(count).map(place).collect();
+        let count = batch_len(work.entries_to_copy.iter().map(|entry| entry.size));
+        let locations: Vec<_> = work
+            .entries_to_copy
+            .iter()
+            .take(count)
+            .map(location_of)
+            .collect();
         let mut bytes = Vec::new();
         let ranges = self.store.read_records(&locations, &mut bytes)?;
 
@@ -1332,8 +1414,8 @@ impl TimerMessageService {
         }
 
         let end = self.deliverer.store(&copies, None)?;
-        work.entries_to_roll.drain(..count);
-        work.last_rolled_end_phy_offset = work.last_rolled_end_phy_offset.max(end);
+        work.entries_to_copy.drain(..count);
+        work.last_copy_end_phy_offset = work.last_copy_end_phy_offset.max(end);
         Ok(())
     }
 
@@ -1350,20 +1432,24 @@ impl TimerMessageService {
         set(TIMER_ROLLED_FROM, position.to_string());
 
         if self.deliverer.is_of_deleted_topic(record) {
-            // The copy lies after the topic's deletion in the log, so it would be delivered. Mark it
-            // as a recall, which replaces the original in the index but is never delivered.
+            // The copy lies after the topic's deletion in the log, so it would pass for a message
+            // of a recreated topic and be delivered. Mark it as a recall instead: it still replaces
+            // the original in the index, but is never delivered.
             set(TIMER_DEL_UNIQKEY, format!("deleted at {position}"));
         }
         properties
     }
 
-    /// Saves the confirmed progress, and periodically syncs it to disk. If more remains to be
-    /// saved, returns the delay after which to call this again.
+    /// Writes the confirmed progress to its file, and syncs it to disk at most once per
+    /// [`SYNC_INTERVAL`].
+    ///
+    /// Returns the delay after which to call this again, or `None` if all progress is confirmed and
+    /// synced.
     fn save(
         &self,
         work: &mut TimerWorkerState,
     ) -> Result<Option<Duration>, DueMessageDeliveryError> {
-        work.settle(self.store.confirm_offset());
+        work.confirm_up_to(self.store.confirm_offset());
         let (_, confirmed) = work.confirmed_progress;
         if confirmed != work.written_progress {
             work.progress_files
@@ -1373,6 +1459,7 @@ impl TimerMessageService {
             *self.progress.lock() = confirmed;
         }
 
+        // If there is nothing to sync, come back only for progress that still awaits confirmation.
         if confirmed == work.fsynced_progress {
             return Ok((!work.unconfirmed_progress.is_empty()).then_some(PROGRESS_POLL_INTERVAL));
         }
@@ -1381,7 +1468,8 @@ impl TimerMessageService {
             return Ok(Some(SYNC_INTERVAL - since_sync));
         }
 
-        // Sync the progress only after the deliveries that it covers are flushed.
+        // Sync the progress only after the deliveries that it covers are flushed. The pending
+        // checkpoint stays fixed meanwhile, so that the flush can catch up with it.
         let (end, progress) = *work
             .pending_checkpoint
             .get_or_insert(work.confirmed_progress);
@@ -1412,10 +1500,11 @@ impl TimerMessageService {
         Ok(())
     }
 
-    /// Saves and syncs the final progress at shutdown, unless its deliveries cannot be flushed in time.
+    /// Saves and syncs the final progress at shutdown, unless its deliveries cannot be flushed in
+    /// time.
     fn close(&self, mut work: TimerWorkerState) -> Result<(), DueMessageDeliveryError> {
         self.store.drive();
-        work.settle(self.store.confirm_offset());
+        work.confirm_up_to(self.store.confirm_offset());
         let (end, confirmed) = work.confirmed_progress;
         if self.store.flushed_offset() < end && !self.store.wait_flushed(end, STOP_FLUSH_TIMEOUT) {
             return Ok(());
@@ -1430,8 +1519,9 @@ impl TimerMessageService {
         Ok(())
     }
 
-    /// Writes the files of upstream's timer wheel, so that Apache's broker can continue with this
-    /// store.
+    /// Writes the files of upstream's timer wheel, so that Apache's broker can continue from
+    /// `progress` with this store. Writes nothing if the store has never had timer messages or a
+    /// timer wheel.
     fn write_for_upstream(
         &self,
         work: &mut TimerWorkerState,
@@ -1442,6 +1532,8 @@ impl TimerMessageService {
             return Ok(());
         }
 
+        // Finds the log position and size of the record at a queue offset of the timer topic. The
+        // result is `None` if that record is deleted or does not exist yet.
         let location_at = |offset| -> Result<_, ReadError> {
             let min_offset = self.store.min_offset(TIMER_TOPIC, 0);
             let entries = self.store.query_consume_queue(TIMER_TOPIC, 0, offset, 1)?;
@@ -1452,6 +1544,9 @@ impl TimerMessageService {
                 .first()
                 .map(|(position, size, _)| (position.unsigned_abs(), size.unsigned_abs())))
         };
+
+        // The wheel covers the records before `progress.queue_offset`. Apache's broker reads the
+        // later ones from the timer topic itself.
         let hand_over = TimerHandOver {
             now_ms: self.clock.now_ms(),
             precision_ms: self.settings.precision_ms,
@@ -1466,9 +1561,12 @@ impl TimerMessageService {
         let Some(index) = &*index else {
             return Ok(());
         };
+
+        // Store the new checkpoint with this broker's progress, so that the next start can tell
+        // whether Apache's broker has used the store in between.
         let checkpoint = work.apache_wheel_files.write(index, progress, &hand_over)?;
         work.progress_files
-            .written_for_upstream(&checkpoint, progress)
+            .save_with_checkpoint(&checkpoint, progress)
     }
 }
 
@@ -1476,7 +1574,7 @@ impl TimerMessageService {
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The log position and size of an entry's record.
-fn place(entry: &TimerIndexEntry) -> (u64, u32) {
+fn location_of(entry: &TimerIndexEntry) -> (u64, u32) {
     (entry.phy_offset, entry.size)
 }
 
@@ -1501,8 +1599,10 @@ struct Arrivals<'a> {
 struct DueSlot {
     due_ms: i64,
     entries: Vec<TimerIndexEntry>,
+    /// The number of `entries` that have been delivered so far.
     delivered_count: usize,
     cancellations: Cancellations,
+    /// The entries whose records must still be read to complete `cancellations`.
     unread_cancellation_entries: Vec<TimerIndexEntry>,
 }
 
@@ -1528,7 +1628,8 @@ impl Cancellations {
     /// Takes note of the record with these properties, which is a recall or a copy of a message.
     fn add(&mut self, properties: &[u8]) {
         if let Some((topic, key)) = Self::key(properties, TIMER_DEL_UNIQKEY) {
-            // `<topic>+<UNIQ_KEY>`, or only the key in some versions of upstream.
+            // A recall names its message as `<topic>+<UNIQ_KEY>`, or in some versions of upstream
+            // by the key alone.
             let key = key.strip_prefix(&*[&*topic, b"+"].concat()).unwrap_or(&key);
             self.recalled.insert((topic, key.to_vec()));
         } else if let Some(key) = Self::key(properties, property::UNIQ_KEY) {
@@ -1570,29 +1671,35 @@ struct TimerWorkerState {
     /// The queue offset and log position of the last indexed record. If another record has this
     /// queue offset, the log was truncated.
     last_indexed_record: Option<(i64, u64)>,
+    /// A slot that has been taken from the index and is not completely delivered yet.
     current_slot: Option<DueSlot>,
     /// Progress values, each with the log position that must be visible before it is confirmed.
     unconfirmed_progress: VecDeque<(u64, TimerDeliveryProgress)>,
+    /// The latest progress whose deliveries are visible, and the log position at which they end.
     confirmed_progress: (u64, TimerDeliveryProgress),
+    /// The progress that was last written to its file, possibly without a sync.
     written_progress: TimerDeliveryProgress,
-    /// A log position, and the progress to sync once the log is flushed up to it. The progress is
-    /// fixed in advance, because under steady traffic the newest delivery is never on disk.
+    /// A log position, and the progress to sync once the log is flushed up to that position. The
+    /// progress is captured in advance: under steady traffic the newest delivery is never on disk,
+    /// so the current progress could never be synced.
     pending_checkpoint: Option<(u64, TimerDeliveryProgress)>,
     fsynced_progress: TimerDeliveryProgress,
     fsynced_at: Duration,
+    /// The progress last adopted from another member, or the progress from before a rebuild of the
+    /// index. Records that it covers are not delivered again.
     peer_progress: TimerDeliveryProgress,
     /// A peer's progress that cannot be used yet, because the local log has not reached it.
     pending_peer_progress: Option<PeerBrokerTimerProgress>,
     /// Where this broker delivers to, or `None` if another broker delivers.
     destination: Option<DueMessageDestination>,
     /// The messages to copy out of a segment that retention wants to delete.
-    entries_to_roll: VecDeque<TimerIndexEntry>,
+    entries_to_copy: VecDeque<TimerIndexEntry>,
     /// The log position at which the last copied message ends.
-    last_rolled_end_phy_offset: u64,
-    /// A sample of the timer topic's end offset, and the time at which it was taken. Slots up to
-    /// that time are delivered once the index has reached that offset, because it then has all
-    /// their recalls.
-    timer_topic_max_offset_sample: Option<(i64, i64)>,
+    last_copy_end_phy_offset: u64,
+    /// A sample of the timer topic's end offset, and the time at which it was taken. Once the index
+    /// has reached that offset, it has all recalls up to that time, so the slots up to that time
+    /// can be delivered.
+    queue_end_sample: Option<(i64, i64)>,
     /// [`MessageStore::truncation_count`] when the index was last compared with the log.
     seen_log_truncation_count: Option<u64>,
 }
@@ -1615,14 +1722,15 @@ impl TimerWorkerState {
 
     /// Converts `progress` for the state log. The queue offset is raised to the peer's, because
     /// this broker may still be indexing records that the previous master had handled.
-    fn to_log(&self, progress: TimerDeliveryProgress) -> DelayProgress {
+    fn progress_for_state_log(&self, progress: TimerDeliveryProgress) -> DelayProgress {
         DelayProgress::of_timers(TimerDeliveryProgress {
             queue_offset: progress.queue_offset.max(self.peer_progress.queue_offset),
             ..progress
         })
     }
 
-    /// Corrects progress that belongs to a longer log than this one.
+    /// Limits the progress to `end`, the ends of the local timer topic and log. Progress that came
+    /// from a longer log would treat newly appended messages as delivered.
     fn rewind_to(&mut self, end: EndOffsets) {
         let offset = self.progress.queue_offset.max(self.indexed_queue_offset);
         if offset > end.queue_offset {
@@ -1644,7 +1752,7 @@ impl TimerWorkerState {
     }
 
     /// Confirms the progress whose deliveries end at or before the log position `confirm`.
-    fn settle(&mut self, confirm: u64) {
+    fn confirm_up_to(&mut self, confirm: u64) {
         while let Some(next) = self
             .unconfirmed_progress
             .front()
@@ -1653,7 +1761,8 @@ impl TimerWorkerState {
             let old = self.confirmed_progress.1;
             let new = next.1;
             if new.read_time_ms < old.read_time_ms || new.queue_offset < old.queue_offset {
-                // The clock was set back, or the log was truncated.
+                // The progress has moved back, because the clock was set back or the log was
+                // truncated. The pending checkpoint would claim too much, so discard it.
                 self.pending_checkpoint = None;
             }
             self.confirmed_progress = *next;
@@ -1661,8 +1770,9 @@ impl TimerWorkerState {
         }
     }
 
-    /// Classifies the timer topic's records from queue offset `start_offset` on, skipping those
-    /// that are already delivered. A `None` stands for a record that is gone from the log.
+    /// Splits the timer topic's `records`, which begin at queue offset `start_offset`, into those
+    /// that wait in the index and those that are overdue. Records that are already delivered are
+    /// skipped. A `None` in `records` stands for a record that is gone from the log.
     fn classify_arrivals<'a>(
         &self,
         records: impl Iterator<Item = Option<&'a [u8]>>,
@@ -1682,7 +1792,9 @@ impl TimerWorkerState {
                 continue;
             }
 
+            // A broker that does not deliver indexes every record, even if its slot has passed.
             if self.destination.is_none() || entry.due_ms >= self.progress.read_time_ms {
+                // A copy comes with a second entry, which marks its original as replaced.
                 arrivals.waiting.extend(replaced);
                 arrivals.waiting.push(entry);
             } else {

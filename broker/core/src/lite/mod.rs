@@ -6,10 +6,10 @@
 //! Offsets and leases alone decide which messages a pop receives. A *ready list* only tells the pop
 //! which lite topics to check.
 //!
-//! Invariant: if a group could pop from a lite topic, that topic is in the ready list of each of
-//! its subscribers in the group, or a pop of that subscriber is currently checking it. So any event
-//! that may make a lite topic ready marks the topic afterwards, and a pop removes the topic from
-//! the list before checking it.
+//! Invariant: if a group could pop from a lite topic, then each of the topic's subscribers in that
+//! group either has the topic in its ready list, or has a pop that is checking the topic right now.
+//! Two rules maintain this. An event that may make a lite topic ready adds the topic to the ready
+//! lists *after* it has taken effect. A pop removes the topic from its list *before* checking it.
 
 #[cfg(test)]
 mod tests;
@@ -30,7 +30,8 @@ use self::usage::{LiteClientUsage, LiteUsageByUser};
 use crate::fair_share::user_share;
 use crate::longpolling::PullRequestHoldService;
 
-/// Maximum number of clients in the table. No other limit covers clients without subscriptions.
+/// Maximum number of clients in the table. This limit is needed because the subscription quotas do
+/// not limit clients without subscriptions.
 const MAX_CLIENTS: usize = 100_000;
 /// Maximum number of lite topics in a row, so that a long list can be split between records of the
 /// state log.
@@ -87,7 +88,7 @@ pub(crate) struct LiteSubscriptionRow {
 
 impl LiteSubscriptionRow {
     /// The rows that set the client's subscriptions to the lite topics `names` to `state`.
-    fn all(
+    fn for_topics(
         key: LiteClientKey<'_>,
         state: LiteSubscriberStatus,
         names: impl IntoIterator<Item = impl AsRef<str>>,
@@ -191,7 +192,8 @@ struct ReadyLiteTopics {
 }
 
 impl ReadyLiteTopics {
-    /// Returns whether the name is new.
+    /// Adds a lite topic to the next round, unless it is already in the set. Returns whether it was
+    /// added.
     fn insert(&mut self, name: &Arc<str>) -> bool {
         !self.this_round.contains(name) && self.next_round.insert(Arc::clone(name))
     }
@@ -306,7 +308,7 @@ struct WildcardReadyLiteTopics {
 #[derive(Debug, Default)]
 struct LiteConsumerGroup {
     clients: BTreeMap<Arc<str>, LiteClientState>,
-    /// The clients of each lite topic.
+    /// The clients that subscribe to each lite topic.
     client_ids_by_lite_topic: HashMap<Arc<str>, SmallVec<[Arc<str>; 1]>>,
     wildcard_ready_topics: Option<WildcardReadyLiteTopics>,
 }
@@ -428,7 +430,8 @@ impl TableInner {
         }
     }
 
-    /// Charges the client and its subscriptions to this user from now on.
+    /// Charges the client and its subscriptions to this user from now on. Returns `None`, and does
+    /// nothing, if there is no user or the client is not in the table.
     fn set_user(&mut self, key: LiteClientKey<'_>, user: Option<&str>) -> Option<()> {
         let user = user?;
         let subscriptions = self.client(key)?.subscribed_topics.len();
@@ -437,6 +440,8 @@ impl TableInner {
         Some(())
     }
 
+    /// Removes the client if it tracks no lite topics, and then its group and parent topic if they
+    /// are empty. Returns `None` if the client is not in the table.
     fn remove_client_if_empty(&mut self, key: LiteClientKey<'_>) -> Option<()> {
         let groups = self.groups_by_parent_topic.get_mut(key.parent_topic)?;
         let clients = &mut groups.get_mut(key.group)?.clients;
@@ -456,7 +461,10 @@ impl TableInner {
         Some(())
     }
 
-    /// Applies a row to the table, adding its client if that is missing.
+    /// Applies a row to the table: gives each of the row's lite topics the row's state for its
+    /// client. Adds the client if it is missing.
+    ///
+    /// The result only allows the use of `?` on lookups, which all succeed in a consistent table.
     fn apply(&mut self, row: &LiteSubscriptionRow) -> Option<()> {
         let key = row.key();
         self.insert_client(key);
@@ -474,12 +482,16 @@ impl TableInner {
                 None => name.as_str().into(),
             };
 
+            // Update the client's evicted topics.
             if row.state == LiteSubscriberStatus::Evicted {
                 self.eviction_count += usize::from(client.evicted_topics.insert(Arc::clone(&name)));
             } else {
                 self.eviction_count -= usize::from(client.evicted_topics.remove(&name));
             }
 
+            // Update the client's subscriptions, together with its ready list and the group's index
+            // of subscribers. A newly subscribed topic may already have messages, so it starts as
+            // ready.
             if row.state == LiteSubscriberStatus::Subscribed {
                 if client.subscribed_topics.insert(Arc::clone(&name)) {
                     self.subscription_count += 1;
@@ -498,6 +510,7 @@ impl TableInner {
             }
         }
 
+        // Charge the new number of subscriptions to the client's user.
         if let Some(usage) = &mut client.usage {
             usage.set_subscriptions(client.subscribed_topics.len());
         }
@@ -512,15 +525,16 @@ impl TableInner {
         }
     }
 
-    /// Rejects a request that adds so many lite topics that it exceeds a quota, no matter which
-    /// topics they are. This early check lets the quotas also limit how long [`Self::plan`] keeps
-    /// the table locked.
+    /// Rejects a request with `name_count` lite topics if so many would exceed a quota, no matter
+    /// which topics they are. Checking this first bounds the number of names that [`Self::plan`]
+    /// examines, and so how long it keeps the table locked.
     fn check_count(
         &self,
         client: &LiteClientState,
         name_count: usize,
         rules: LiteSubscriptionRules<'_>,
     ) -> Result<(), LiteQuotaExceeded> {
+        // At best, the request repeats every topic that the client already tracks.
         let min_new_count = name_count.saturating_sub(client.tracked_topic_count());
         if min_new_count > 0 && client.subscribed_topics.len() + min_new_count > rules.client_quota
         {
@@ -532,8 +546,12 @@ impl TableInner {
         }
     }
 
-    /// Computes the rows and the outcome of a request, without changing the table. The parameters
-    /// are those of [`LiteSubscriptionTable::change`].
+    /// Plans a subscription change without applying it. Returns the rows to apply and their
+    /// outcome, or fails if the change would exceed a quota.
+    ///
+    /// A partial `action` adds or removes the lite topics in `names`. `CompleteAdd` makes `names`
+    /// the client's complete set, and `CompleteRemove` ends all its subscriptions. `is_owner`
+    /// returns whether a lite topic belongs to this broker group.
     fn plan(
         &self,
         key: LiteClientKey<'_>,
@@ -545,13 +563,14 @@ impl TableInner {
         use LiteSubscriberStatus::{Ended, Evicted, Subscribed};
         use LiteSubscriptionAction::{CompleteAdd, PartialAdd};
 
-        let new_client = LiteClientState::default();
-        let client = self.client(key).unwrap_or(&new_client);
+        let empty_client = LiteClientState::default();
+        let client = self.client(key).unwrap_or(&empty_client);
         let names_to_add = matches!(action, PartialAdd | CompleteAdd).then_some(names);
         self.check_count(client, names_to_add.map_or(0, BTreeSet::len), rules)?;
 
+        // First, end the subscriptions that the request removes.
         let ended_topics = client.topics_ended_by(action, names);
-        let mut rows = LiteSubscriptionRow::all(key, Ended, &ended_topics);
+        let mut rows = LiteSubscriptionRow::for_topics(key, Ended, &ended_topics);
         let mut outcome = LiteSubscriptionOutcome {
             unsubscribed_topics: ended_topics
                 .iter()
@@ -561,7 +580,10 @@ impl TableInner {
             ..LiteSubscriptionOutcome::default()
         };
 
-        // A complete set evicts nobody, because it does not show which client subscribed last.
+        // Then add the new subscriptions. In an exclusive group, a partial add takes each topic
+        // over from its other subscribers. A complete set evicts nobody, because it does not show
+        // which client subscribed last. But it may list a topic whose eviction notice the client
+        // has missed.
         let evicts_others = action == PartialAdd && rules.is_exclusive;
         let may_have_missed_evictions = action == CompleteAdd && rules.is_exclusive;
         let group = self.group(key.parent_topic, key.group);
@@ -574,8 +596,9 @@ impl TableInner {
                 lite_topic: name.to_owned(),
             };
 
-            // Repeat a missed notice. Only the broker group that owns the lite topic can be sure that
-            // the client has not subscribed again since its eviction.
+            // The client still lists a topic from which it was evicted, so repeat the notice
+            // instead of subscribing. Only the broker group that owns the topic does this, because
+            // the others may have missed that the client has subscribed again.
             if may_have_missed_evictions && client.evicted_topics.contains(name) && is_owner(name) {
                 outcome
                     .evictions
@@ -590,11 +613,13 @@ impl TableInner {
             if evicts_others && let Some(group) = group {
                 let subscribers = group.subscriber_ids(name).iter().map(|id| &**id);
                 for client_id in subscribers.filter(|id| *id != key.client_id) {
-                    // The number of remembered evictions is limited, too.
+                    // Remember the eviction, so that its notice can be repeated. The broker quota
+                    // also limits the remembered evictions; beyond it, the subscription simply
+                    // ends.
                     let has_room = self.eviction_count + takeover_count < rules.broker_quota;
                     let state = if has_room { Evicted } else { Ended };
                     let other_key = LiteClientKey { client_id, ..key };
-                    rows.extend(LiteSubscriptionRow::all(other_key, state, [name]));
+                    rows.extend(LiteSubscriptionRow::for_topics(other_key, state, [name]));
 
                     let connection_id = group
                         .clients
@@ -606,12 +631,17 @@ impl TableInner {
             }
         }
 
+        // Finally, check the quotas against the net number of new subscriptions.
         let client_growth = added_topics
             .len()
             .saturating_sub(outcome.unsubscribed_topics.len());
         self.check_growth(client, client_growth, takeover_count, rules)?;
 
-        rows.extend(LiteSubscriptionRow::all(key, Subscribed, added_topics));
+        rows.extend(LiteSubscriptionRow::for_topics(
+            key,
+            Subscribed,
+            added_topics,
+        ));
         outcome.is_changed = !rows.is_empty();
         Ok((rows, outcome))
     }
@@ -632,6 +662,7 @@ impl TableInner {
             return Err(LiteQuotaExceeded::Client(rules.client_quota));
         }
 
+        // A subscription that is taken over from another client does not add to the broker's total.
         let broker_growth = client_growth.saturating_sub(takeover_count);
         if broker_growth == 0 {
             return Ok(());
@@ -678,19 +709,20 @@ impl LiteSubscriptionTable {
         let result = change(&mut table);
         self.has_entries
             .store(table.client_count > 0, Ordering::Relaxed);
-        // Pairs with the fence in `arrived`.
+        // Pairs with the fence in `mark_arrivals_ready`: either that method sees the new
+        // `has_entries`, or the client's next pop sees the new messages.
         fence(Ordering::SeqCst);
         result
     }
 
-    /// Changes the subscriptions of a client.
+    /// Adds or removes the lite topics `names` in a client's subscriptions, as `action` says.
     ///
-    /// Eviction notices go to `connection` from now on, unless it is 0. The client receives no
-    /// messages until [`Self::resume`] is called, so that offsets can be moved first. `is_owner`
-    /// returns whether a lite topic belongs to this broker group; other broker groups may miss a
-    /// change.
-    /// 0. The client gets no message until [`Self::resume`], so that offsets can be moved first.
-    /// `is_owner` says whether a lite topic belongs to this broker group; others may miss a change.
+    /// The client then receives no messages until [`Self::resume`] is called, so that the caller
+    /// can move its offsets first.
+    ///
+    /// Eviction notices go to `connection` from now on, unless it is 0. `is_owner` returns whether
+    /// a lite topic belongs to this broker group. That matters because other broker groups may miss
+    /// changes to that topic's subscriptions.
     ///
     /// # Errors
     ///
@@ -707,18 +739,21 @@ impl LiteSubscriptionTable {
         self.update(|table| {
             table.check_room(key, rules.user)?;
 
-            // An existing client is charged to the user before `plan` checks the user's share, and
-            // stays alive even if the change is rejected.
+            // Update an existing client first: its subscriptions must be charged to the user before
+            // `plan` checks the user's share, and even a rejected change keeps it from expiring.
             table.set_user(key, rules.user);
             if let Some(client) = table.client_mut(key) {
                 client.last_access_at = self.clock.monotonic();
             }
 
             let (rows, mut outcome) = table.plan(key, action, names, rules, is_owner)?;
+
+            // The change is accepted, so a new client can be added and charged now.
             table.insert_client(key);
             table.set_user(key, rules.user);
             table.commit(rows);
 
+            // Pause deliveries to the client until `resume`, and remember its connection.
             if let Some(client) = table.client_mut(key) {
                 client.last_access_at = self.clock.monotonic();
                 client.pending_offset_change_count += 1;
@@ -726,7 +761,8 @@ impl LiteSubscriptionTable {
                     client.connection_id = connection;
                 }
 
-                // Notices for this client itself go to its current connection.
+                // A repeated eviction notice is for this client itself, and was planned with its
+                // old connection. Send it to the current one.
                 for notice in &mut outcome.evictions {
                     if *notice.client_id == *key.client_id {
                         notice.connection_id = client.connection_id;
@@ -762,7 +798,7 @@ impl LiteSubscriptionTable {
                 if is_gone(key, now.saturating_sub(client.last_access_at)) {
                     let names = client.tracked_topics();
                     let ended = LiteSubscriberStatus::Ended;
-                    rows.extend(LiteSubscriptionRow::all(key, ended, names));
+                    rows.extend(LiteSubscriptionRow::for_topics(key, ended, names));
                     removed_keys
                         .push([key.parent_topic, key.group, key.client_id].map(str::to_owned));
                 }
@@ -780,12 +816,13 @@ impl LiteSubscriptionTable {
     }
 
     /// Marks the lite topics of newly dispatched messages as ready, and wakes their subscribers.
-    pub fn arrived(
+    pub fn mark_arrivals_ready(
         &self,
         arrivals: &[DispatchedMessage],
         suspended_polls: &PullRequestHoldService,
     ) {
-        // The ends of the queues have already advanced. Pairs with the fence in `update`.
+        // The ends of the queues have already advanced. Pairs with the fence in `update`: if a new
+        // subscriber is not visible here yet, its first pop will see these messages.
         fence(Ordering::SeqCst);
         if !self.has_entries.load(Ordering::Relaxed) {
             return;
@@ -825,8 +862,8 @@ impl LiteSubscriptionTable {
         }
     }
 
-    /// Marks all lite topics of the selected clients as ready, and restarts the expiry time of
-    /// these clients.
+    /// Marks all lite topics of the selected clients as ready, wakes their pops, and restarts their
+    /// expiry time.
     pub fn mark_all_ready(
         &self,
         is_selected: impl Fn(LiteClientKey<'_>) -> bool,
@@ -834,8 +871,8 @@ impl LiteSubscriptionTable {
     ) {
         let now = self.clock.monotonic();
         for (parent_topic, groups) in &mut self.table.lock().groups_by_parent_topic {
-            for (group, members) in groups {
-                for (client_id, state) in &mut members.clients {
+            for (group, group_state) in groups {
+                for (client_id, client) in &mut group_state.clients {
                     let key = LiteClientKey {
                         parent_topic,
                         group,
@@ -845,24 +882,30 @@ impl LiteSubscriptionTable {
                         continue;
                     }
 
-                    state.last_access_at = now;
-                    for name in &state.subscribed_topics {
-                        state.ready.insert(name);
+                    client.last_access_at = now;
+                    for name in &client.subscribed_topics {
+                        client.ready.insert(name);
                     }
-                    if let Some(wildcard) = &mut members.wildcard_ready_topics {
+
+                    // A wildcard group has no subscriptions that list its topics. Let its next pop
+                    // scan for the topics with messages again.
+                    if let Some(wildcard) = &mut group_state.wildcard_ready_topics {
                         wildcard.has_begun_initial_scan = false;
                     }
 
-                    let is_wildcard = members.wildcard_ready_topics.is_some();
+                    let is_wildcard = group_state.wildcard_ready_topics.is_some();
                     suspended_polls.wake_pop(&key.waiting_name(is_wildcard), group);
                 }
             }
         }
     }
 
-    /// Records the start of a client's pop. A repeated attempt means that the client did not
-    /// receive the response, so the lite topics of that response become ready again. Returns
-    /// whether the caller should call [`Self::begin_scan`].
+    /// Records the start of a client's pop. Returns whether the client's wildcard group still needs
+    /// its initial scan, in which case the caller should call [`Self::begin_scan`].
+    ///
+    /// `is_wildcard` says whether the group consumes all lite topics of the parent topic. `attempt`
+    /// is the pop's attempt id. A repeated id means that the client did not receive the previous
+    /// response, so the lite topics of that response become ready again.
     ///
     /// # Errors
     ///
@@ -894,6 +937,8 @@ impl LiteSubscriptionTable {
                 client.mark_repeated_attempt_ready(attempt, is_wildcard);
             }
 
+            // Only a wildcard group has a shared ready list. Drop or create it, in case the group's
+            // kind has changed.
             if !is_wildcard {
                 group.wildcard_ready_topics = None;
                 return Ok(false);
@@ -1052,8 +1097,8 @@ impl LiteSubscriptionTable {
         std::mem::take(&mut self.table.lock().pending_state_log_rows)
     }
 
-    /// The rows for a snapshot of the state log. They include the unlogged changes, so those are no
-    /// longer pending afterwards.
+    /// The rows for a snapshot of the state log. They include the effects of all pending changes,
+    /// so this call also discards the pending rows.
     pub(crate) fn snapshot_rows(&self) -> Vec<LiteSubscriptionRow> {
         use LiteSubscriberStatus::{Evicted, Subscribed};
         let mut table = self.table.lock();
@@ -1061,12 +1106,12 @@ impl LiteSubscriptionTable {
 
         let mut rows = Vec::new();
         for (key, client) in table.all_clients() {
-            rows.extend(LiteSubscriptionRow::all(
+            rows.extend(LiteSubscriptionRow::for_topics(
                 key,
                 Evicted,
                 &client.evicted_topics,
             ));
-            rows.extend(LiteSubscriptionRow::all(
+            rows.extend(LiteSubscriptionRow::for_topics(
                 key,
                 Subscribed,
                 &client.subscribed_topics,

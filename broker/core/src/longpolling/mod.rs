@@ -34,16 +34,16 @@ use crate::metadata::topic::Topic;
 use crate::quota::{LongPollQuotaPermits, QuotaExceeded, QuotaLimiter, RequestQuotaLimiters};
 
 /// The amount that a waiting pop adds to [`PullRequestHoldService::suspended_count`]; a waiting
-/// pull adds 1. Sharing the counter lets the dispatching thread see with a single load that nobody
-/// waits.
+/// pull adds 1. So the upper half of that counter counts pops, and the lower half pulls. With one
+/// counter, the dispatching thread sees in a single load that nobody waits.
 const POP_COUNT_UNIT: usize = 1 << 32;
 
 /// The indexes of the waiting pulls are compacted when their stale entries exceed this number plus
 /// the number of waiting pulls.
 const MAX_STALE_ENTRIES: usize = 1024;
 
-/// Identifies a queue by its address. The address is valid while a pull has a reference to the
-/// queue.
+/// Identifies a queue by its memory address. The address cannot be reused while a pull has a
+/// reference to the queue.
 type QueueKey = usize;
 
 /// A fork of the log that the consumer of a pull has not crossed.
@@ -87,14 +87,15 @@ pub struct ValidatedPullRequest {
     pub filter_memory: LongPollReservation,
     /// How long the pull may wait for a message.
     pub suspend_timeout: Option<Duration>,
-    /// The broker ids that the response suggests for the next pull: the first if the consumer is
-    /// slow, and the second otherwise.
+    /// The broker ids that the response may suggest for the next pull, as
+    /// `(id for a slow consumer, default id)`.
     pub suggested_broker_ids: (i64, i64),
     /// The quota of the consumer's user.
     pub user_quota: Option<Arc<QuotaLimiter>>,
     /// The quota of the consumer group.
     pub group_quota: Option<Arc<QuotaLimiter>>,
-    /// The pull's permits as a waiting poll. They are acquired when it is first suspended.
+    /// The permits that count this pull as a waiting poll in its quotas. `None` until the pull is
+    /// first suspended.
     pub quota_permits: Option<LongPollQuotaPermits>,
 }
 
@@ -153,8 +154,9 @@ pub struct SuspendedPull {
 #[derive(Default)]
 struct SuspendedPullTable {
     next_id: u64,
-    /// The pulls of each queue, sorted by id. An empty list is kept, because its consumers pull
-    /// again at once. Clients do not choose the keys, so a fast hash is safe.
+    /// The pulls of each queue, sorted by id. A list that becomes empty is kept, because its
+    /// consumers will pull again at once. The fast hash function is safe from collision attacks,
+    /// because clients do not choose the keys.
     pulls_by_queue: HashMap<QueueKey, VecDeque<SuspendedPull>>,
     indexes: SuspendedPullIndexes,
 }
@@ -163,6 +165,7 @@ struct SuspendedPullTable {
 struct SuspendedPullIndexes {
     deadlines: BinaryHeap<Reverse<(Instant, SuspendedPullKey)>>,
     pulls_by_connection_id: HashMap<u64, Vec<SuspendedPullKey>>,
+    /// The number of pulls that were indexed since the last compaction, including removed ones.
     insert_count: usize,
 }
 
@@ -194,8 +197,10 @@ impl PullRequestHoldService {
         self.len() == 0
     }
 
-    /// Suspends a pull until its deadline. Returns the pull instead if its queue has received new
-    /// messages in the meantime, or its connection has closed.
+    /// Suspends a pull until its deadline, and returns `None`.
+    ///
+    /// If its queue has received new messages in the meantime, or its connection has closed, the
+    /// pull is not suspended but returned to the caller.
     pub fn hold(
         &self,
         connection: &Arc<Connection>,
@@ -204,8 +209,9 @@ impl PullRequestHoldService {
     ) -> Option<ValidatedPullRequest> {
         let mut table = self.table.lock();
 
-        // The pull is counted before the queue is checked. If a message arrives after the check,
-        // its thread sees the count and waits for the lock.
+        // Count the pull before checking the queue, so that no message is missed. If a message
+        // arrives after the check, the dispatching thread sees the count, waits for the lock, and
+        // then finds the pull.
         self.suspended_count.fetch_add(1, Ordering::Relaxed);
         fence(Ordering::SeqCst);
         if request.queue.max_offset() > request.queue_offset || !connection.is_open() {
@@ -213,6 +219,8 @@ impl PullRequestHoldService {
             return Some(request);
         }
 
+        // The indexes keep the entries of removed pulls. Rebuild them once these stale entries
+        // outnumber the waiting pulls by more than `MAX_STALE_ENTRIES`.
         if table.indexes.insert_count > 2 * self.len() + MAX_STALE_ENTRIES {
             table.compact();
         }
@@ -228,31 +236,35 @@ impl PullRequestHoldService {
         });
         drop(table);
 
+        // The timer task sleeps until the previously earliest deadline, so it must be woken.
         if is_earliest_deadline {
             self.earlier_deadline_added.notify_one();
         }
         None
     }
 
-    /// Removes and returns the pulls for which a dispatched batch has matching messages.
+    /// Removes and returns the pulls for which a dispatched batch has matching messages. Also wakes
+    /// the matching pops.
     ///
     /// Pulls that keep waiting advance past the messages that do not match, so that they need not
     /// scan them when a matching message finally arrives.
-    pub fn arrived(
+    pub fn take_matching(
         &self,
         store: &MessageStore,
         arrivals: &[DispatchedMessage],
     ) -> Vec<SuspendedPull> {
         let mut woken_pulls = Vec::new();
-        // The ends of the queues have already advanced. Pairs with the fence in `hold`.
+        // The ends of the queues have already advanced. Pairs with the fence in `hold`: if a new
+        // pull is not counted here yet, `hold` will see these messages.
         fence(Ordering::SeqCst);
         let suspended_count = self.suspended_count.load(Ordering::Relaxed);
         if suspended_count == 0 {
             return woken_pulls;
         }
 
-        if suspended_count >= POP_COUNT_UNIT {
-            self.wake_pops(store, arrivals);
+        let has_waiting_pops = suspended_count >= POP_COUNT_UNIT;
+        if has_waiting_pops {
+            self.wake_pops_for_messages(store, arrivals);
         }
 
         let mut table = self.table.lock();
@@ -273,6 +285,7 @@ impl PullRequestHoldService {
                 {
                     woken_pulls.push(pull);
                 } else {
+                    // If this message is the next one that the pull would read, skip it.
                     request.queue_offset += i64::from(request.queue_offset == arrival.queue_offset);
                     pulls.push_back(pull);
                 }
@@ -286,7 +299,7 @@ impl PullRequestHoldService {
 
     /// Takes all pulls that wait for this queue, because its offsets were reset or its topic was
     /// deleted.
-    pub fn wake_queue(&self, queue: &Arc<ConsumeQueue>) -> Vec<SuspendedPull> {
+    pub fn take_pulls_of_queue(&self, queue: &Arc<ConsumeQueue>) -> Vec<SuspendedPull> {
         let mut table = self.table.lock();
         let pulls = Vec::from(
             table
@@ -314,7 +327,7 @@ impl PullRequestHoldService {
     }
 
     /// Takes the pulls that have timed out.
-    pub fn expired(&self, now: Instant) -> Vec<SuspendedPull> {
+    pub fn take_expired(&self, now: Instant) -> Vec<SuspendedPull> {
         let mut expired = Vec::new();
         let mut table = self.table.lock();
         // Stale entries are removed too, so that the timer task does not wait for their deadlines.
@@ -330,7 +343,7 @@ impl PullRequestHoldService {
     }
 
     /// Removes the pulls of a closed connection.
-    pub fn closed(&self, connection: u64) {
+    pub fn remove_connection(&self, connection: u64) {
         if self.is_empty() {
             return;
         }
@@ -350,7 +363,7 @@ impl PullRequestHoldService {
     }
 
     /// Waits until the next deadline, or until a pull with an earlier deadline is added.
-    pub async fn next_deadline(&self) {
+    pub async fn wait_for_deadline(&self) {
         let next_deadline = self.table.lock().next_deadline();
         match next_deadline {
             None => self.earlier_deadline_added.notified().await,

@@ -135,8 +135,10 @@ impl Drop for SuspendedPopGuard<'_> {
 }
 
 impl PullRequestHoldService {
-    /// Registers a pop. Look for messages after this call, and then wait. Returns `None` if too
-    /// many pops are waiting.
+    /// Registers a waiting pop, or returns `None` if too many pops are waiting.
+    ///
+    /// The caller must look for messages *after* this call, and only then wait on the guard. That
+    /// way, a message is either found or causes a wake-up.
     pub fn register_pop(&self, criteria: SuspendedPopCriteria) -> Option<SuspendedPopGuard<'_>> {
         let mut table = self.pops.0.lock();
         let is_group_full = table
@@ -169,14 +171,15 @@ impl PullRequestHoldService {
 
         self.suspended_count
             .fetch_add(POP_COUNT_UNIT, Ordering::Relaxed);
-        // Pairs with the fence in `arrived`.
+        // Pairs with the fence in `take_matching`: either that method sees the new count, or the
+        // caller's search sees the new messages.
         fence(Ordering::SeqCst);
         Some(SuspendedPopGuard { service: self, pop })
     }
 
-    /// Number of pops that wait for this group, topic and queue. A pop that accepts any queue
-    /// counts for each.
-    pub fn waiting_pops(&self, group: &str, topic: &str, queue_id: i32) -> usize {
+    /// Number of pops that wait for this group, topic and queue, including those that accept any
+    /// queue. A negative `queue_id` selects all queues.
+    pub fn waiting_pop_count(&self, group: &str, topic: &str, queue_id: i32) -> usize {
         let table = self.pops.0.lock();
         let group_pops = table
             .pops_by_topic_and_group
@@ -189,13 +192,16 @@ impl PullRequestHoldService {
         group_pops.map_or(0, |pops| pops.values().filter(accepts_queue).count())
     }
 
-    /// Wakes one pop of the group for each queue, because messages may be available now. A pop that
-    /// accepts any queue covers all queues.
+    /// Wakes one pop of the group for each queue, because messages may be available now. Stops once
+    /// it has woken a pop that accepts any queue, because that pop checks them all.
     pub fn wake_pop(&self, topic: &str, group: &str) {
         let mut table = self.pops.0.lock();
+
+        // The queue of each woken pop; `None` stands for any queue.
         let mut covered_queues = BTreeSet::new();
         while !covered_queues.contains(&None) {
-            // `insert` accepts only a pop whose queue is not covered yet.
+            // `insert` returns true only for a new queue, so this wakes the oldest pop whose queue
+            // is not covered yet.
             let woken_pop = table.wake_first(topic, group, |criteria| {
                 covered_queues.insert(criteria.queue_id)
             });
@@ -209,7 +215,7 @@ impl PullRequestHoldService {
     }
 
     /// Wakes all consumers of a closed connection, so that they end.
-    pub fn wake_pops_of(&self, connection: u64) {
+    pub fn wake_pops_of_connection(&self, connection: u64) {
         self.wake_pops_if(|criteria| criteria.connection_id == connection);
     }
 
@@ -252,7 +258,11 @@ impl PullRequestHoldService {
     }
 
     /// For each message, wakes one pop in each group whose queue and filter match the message.
-    pub(super) fn wake_pops(&self, store: &MessageStore, arrivals: &[DispatchedMessage]) {
+    pub(super) fn wake_pops_for_messages(
+        &self,
+        store: &MessageStore,
+        arrivals: &[DispatchedMessage],
+    ) {
         let mut table = self.pops.0.lock();
         let mut woken_count = 0;
         for arrival in arrivals {
@@ -267,10 +277,8 @@ impl PullRequestHoldService {
                     && store.matches_arrival(arrival, &criteria.filter.as_filter())
             };
             for group in group_names {
-                woken_count += table
-                    .wake_first(topic, &group, matches_message)
-                    .iter()
-                    .count();
+                let woken_pop = table.wake_first(topic, &group, matches_message);
+                woken_count += usize::from(woken_pop.is_some());
             }
         }
         drop(table);

@@ -57,7 +57,8 @@ pub struct UnloggedMetadataChanges(Mutex<MetadataChangeQueue>);
 #[derive(Default)]
 struct MetadataChangeQueue {
     changes: Vec<MetadataChange>,
-    /// A name occurs once for each request that deletes it.
+    /// The topics whose deletion is in progress. A name occurs once for each request that deletes
+    /// it.
     topics_being_deleted: Vec<String>,
     is_replica: bool,
 }
@@ -71,6 +72,9 @@ impl UnloggedMetadataChanges {
 
     /// Queues a change for the state log. The caller must hold the lock of the affected table, and
     /// apply the change to that table before releasing the lock.
+    ///
+    /// Fails if this broker is not master, if a row is too large, or if the change affects a topic
+    /// that is being deleted.
     pub(crate) fn push(&self, change: MetadataChange) -> Result<(), PutError> {
         let largest_row_size = match &change {
             MetadataChange::Topics(topics) => topics.iter().map(json_size).max(),

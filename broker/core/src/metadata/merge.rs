@@ -11,21 +11,26 @@ type OffsetsByQueue = BTreeMap<i32, i64>;
 /// Offsets with keys `topic@group`, as in responses to GET_ALL_CONSUMER_OFFSET (43).
 pub type ConsumerOffsetTable = BTreeMap<String, OffsetsByQueue>;
 
-/// Means that the master had no offset.
+/// Stands for a missing offset, for example if the master had none when a slave received a commit.
 pub const NO_OFFSET: i64 = -1;
 
 /// Merges a master's offsets into a slave's `local` offsets, for one group on one topic. Returns
 /// the offsets that the slave keeps.
 ///
-/// `commit_bases` lists the queues whose offset was committed to this slave, each with the master's
-/// offset at that time. The slave keeps such an offset until the master has it, or until it is
-/// reset or deleted on the master. `commit_bases` is updated accordingly.
+/// - `commit_bases` lists the queues whose offset was committed to this slave. Each has a *base*:
+///   the master's offset that the slave last knew. This function updates the bases, and removes
+///   those that are no longer needed.
+/// - `master` has the master's current offsets.
+/// - `previous_master` has those of the master's previous response. It is `None` for the first
+///   response after the master was unreachable, so that no change can be detected.
 ///
-/// For all other queues, the master's offset is copied if it has changed since the master's
-/// previous response (`previous_master`), even if it is lower now. `previous_master` is `None` for
-/// the first response after the master was unreachable, so changes cannot be detected. The higher
-/// offset is then kept, because a killed master may have lost the offsets of its last seconds.
-pub fn offsets(
+/// An offset that was committed to this slave is kept until the master has reached it, or until the
+/// offset is reset or deleted on the master.
+///
+/// Any other offset is a copy. If the master's offset has changed, it is copied again, even if it
+/// is lower now. Otherwise the higher offset is kept, because a killed master may have lost the
+/// offsets of its last seconds.
+pub fn from_master(
     local: &OffsetsByQueue,
     commit_bases: &mut OffsetsByQueue,
     previous_master: Option<&OffsetsByQueue>,
@@ -40,7 +45,8 @@ pub fn offsets(
             previous_master.is_some_and(|previous| previous.get(&queue).copied() != master_offset);
 
         let offset = match (local_offset, commit_bases.get(&queue).copied()) {
-            // A commit to this slave, which no reset or deletion on the master has overridden.
+            // A commit to this slave. It still stands if the master's offset is unchanged or has
+            // advanced past the base. Any other change is a reset or a deletion.
             (Some(local_offset), Some(base))
                 if !has_master_changed || master_offset > Some(base) =>
             {
@@ -50,10 +56,12 @@ pub fn offsets(
             (Some(local_offset), None) if !has_master_changed => {
                 master_offset.map(|offset| offset.max(local_offset))
             }
+            // The master's offset has changed, or the slave has none.
             _ => master_offset,
         };
 
-        // A commit to this slave stays pending until the master has the same offset.
+        // A commit to this slave stays pending until the master has the same offset. Meanwhile, its
+        // base follows the master's offset.
         if offset == master_offset {
             commit_bases.remove(&queue);
         } else if let Some(master_offset) = master_offset {
@@ -73,7 +81,7 @@ pub fn offsets(
 /// `base` is the master's offset that the slave knew at the time of the commit. Such a master never
 /// loses offsets, so an offset below `base` means a reset or a deletion, which overrides the
 /// slave's commit.
-pub fn with_logged(offset: i64, base: i64, master: Option<i64>) -> Option<i64> {
+pub fn resolve_with_logging_master(offset: i64, base: i64, master: Option<i64>) -> Option<i64> {
     if master.unwrap_or(NO_OFFSET) < base {
         master
     } else {
@@ -95,10 +103,11 @@ fn resolve_slave_commit(offset: i64, base: i64, master: Option<i64>) -> i64 {
 
 /// Merges the offset tables of its slaves into `master_table`, the table of a returning master.
 ///
-/// Offsets that were committed to a slave in the meantime are kept. All other offsets of a slave
-/// are copies of this master's table, so the newer version wins, even if its offsets are lower.
-/// Several commits share a version, so with equal versions the higher offset wins. A stock slave
-/// does not report which offsets were committed to it, so its higher offsets are kept.
+/// - Offsets that were committed to a slave in the meantime are kept.
+/// - All other offsets of a slave are copies of this master's table. So the table with the newer
+///   version wins, even if its offsets are lower. If the versions are equal, the higher offset
+///   wins, because several commits share a version.
+/// - A stock slave does not report which offsets were committed to it, so the higher offset wins.
 ///
 /// `version` is the data version of `master_table`. It is `None` if the table was rebuilt from the
 /// state log, in which case no copy can be newer.
@@ -119,12 +128,18 @@ pub fn returning_master_offsets(
     }
 }
 
-/// Merges the offsets that a slave has only copied from the master.
+/// Merges the offsets that a slave has only copied from the master into `master_table`.
+///
+/// A slave's table with a newer version replaces the master's offsets, and one with an older
+/// version is ignored. With equal versions, the higher offset wins. `master_version` is `None` if
+/// the master's table was rebuilt from the state log, which makes it newer than any copy.
 fn merge_copied_offsets(
     master_table: &mut ConsumerOffsetTable,
     master_version: Option<i64>,
     slave: &ConsumerOffsetSerializeWrapper,
 ) {
+    // A stock slave does not report which offsets were committed to it. Treat its version as equal,
+    // so that its higher offsets are kept.
     let is_stock_slave = slave.slave_commit_table.is_none();
     let version_order = if is_stock_slave {
         Ordering::Equal
@@ -139,6 +154,7 @@ fn merge_copied_offsets(
 
     for (key, queues) in &slave.offset_table {
         for (&queue, &slave_offset) in queues {
+            // An offset that was committed to the slave is not a copy; see `merge_slave_commits`.
             if commit_base(slave, key, queue).is_some() {
                 continue;
             }
@@ -151,7 +167,8 @@ fn merge_copied_offsets(
     }
 }
 
-/// Merges the offsets that consumers have committed directly to a slave.
+/// Merges the offsets that consumers have committed directly to a slave. `master_version` is `None`
+/// if the master's table was rebuilt from the state log.
 fn merge_slave_commits(
     master_table: &mut ConsumerOffsetTable,
     master_version: Option<i64>,
@@ -167,7 +184,7 @@ fn merge_slave_commits(
             let master_offset = master_offsets.get(&queue).copied();
             let offset = match master_version {
                 Some(_) => Some(resolve_slave_commit(slave_offset, base, master_offset)),
-                None => with_logged(slave_offset, base, master_offset),
+                None => resolve_with_logging_master(slave_offset, base, master_offset),
             };
             master_offsets.extend(offset.map(|offset| (queue, offset)));
         }
@@ -200,7 +217,7 @@ mod tests {
         let local = queues(&[(0, 7), (1, 3)]);
         let master = queues(&[(0, 5), (1, 9), (2, 1)]);
         assert_eq!(
-            offsets(&local, &mut OffsetsByQueue::new(), None, &master),
+            from_master(&local, &mut OffsetsByQueue::new(), None, &master),
             queues(&[(0, 7), (1, 9), (2, 1)])
         );
     }
@@ -211,7 +228,7 @@ mod tests {
         let seen = queues(&[(0, 7), (1, 9), (3, 4)]);
         let master = queues(&[(0, 2), (1, 9)]);
         assert_eq!(
-            offsets(&local, &mut OffsetsByQueue::new(), Some(&seen), &master),
+            from_master(&local, &mut OffsetsByQueue::new(), Some(&seen), &master),
             queues(&[(0, 2), (1, 9)])
         );
     }
@@ -243,7 +260,7 @@ mod tests {
             let queue = |offset: Option<i64>| OffsetsByQueue::from_iter(offset.map(|o| (0, o)));
             let mut own = queue(Some(base));
             let seen_table = seen.map(queue);
-            let found = offsets(
+            let found = from_master(
                 &queue(Some(here)),
                 &mut own,
                 seen_table.as_ref(),

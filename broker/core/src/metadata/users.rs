@@ -32,8 +32,9 @@ use crate::metadata::changes::{
 use crate::node::settings::AuthSettings;
 use crate::quota::QuotaLimiter;
 
-/// How many versions are reserved for each millisecond. This exceeds the number of changes that a
-/// master can make in that time; see [`AclUserManager::begin_term`].
+/// How many table versions are reserved for each millisecond. A new master starts its versions at
+/// the current time multiplied by this number. No former master can have got that far, because it
+/// makes fewer changes per millisecond; see [`AclUserManager::begin_term`].
 const VERSIONS_PER_MS: i64 = 1_000;
 /// The version of a table that was restored from a backup, and so lacks the passwords. Such a table
 /// replaces that of an empty replica, but is replaced by any table that has seen a change.
@@ -94,7 +95,7 @@ impl CompiledAclUserTable {
     }
 
     /// Builds a table to replace this one. Users that are in both tables keep their quota usage.
-    fn replaced(&self, data_version: DataVersion, users: Vec<AclUser>) -> Self {
+    fn build_replacement(&self, data_version: DataVersion, users: Vec<AclUser>) -> Self {
         Self {
             generation: 0,
             data_version,
@@ -165,7 +166,8 @@ pub struct AclUserManager {
 }
 
 impl AclUserManager {
-    /// Reads the file. `is_logged` says whether the state log has the users, too.
+    /// Reads the users from the file at `path`. `is_logged` says whether the state log stores the
+    /// users and their passwords, too.
     pub fn load(
         path: PathBuf,
         settings: AuthSettings,
@@ -177,8 +179,11 @@ impl AclUserManager {
         let file: UsersFile = config_file::read(&path)?.unwrap_or_default();
         let mut stored = file.table;
 
-        // A backup has no passwords, but those of the configured super users are known.
-        if file.password_location == PasswordLocation::Log {
+        // A file from a backup has no passwords. Give it a low version, so that the complete table
+        // from the state log replaces it. The passwords of the configured super users are known
+        // already, so fill them in.
+        let is_from_backup = file.password_location == PasswordLocation::Log;
+        if is_from_backup {
             stored.data_version.counter = RESTORED_VERSION;
             for super_user in &settings.super_users {
                 let mut users = stored.users.iter_mut();
@@ -210,9 +215,10 @@ impl AclUserManager {
             denial_counters: AclDenialCounters::default(),
         };
 
-        // Rewrite the file if it records the wrong location, unless it still awaits its passwords.
+        // Rewrite the file if it names the wrong password location. A file from a backup is left
+        // alone, so that it stays marked as lacking its passwords.
         let is_outdated = !stored.users.is_empty()
-            && file.password_location != PasswordLocation::Log
+            && !is_from_backup
             && file.password_location != manager.password_location;
         manager.publish(CompiledAclUserTable::of(stored.data_version, stored.users));
         if is_outdated {
@@ -234,14 +240,16 @@ impl AclUserManager {
     ) -> Result<(), AclAccessDenied> {
         let AuthSettings {
             authorization_enabled,
-            authentication_exempt_codes: authentication_whitelist,
-            authorization_exempt_codes: authorization_whitelist,
+            authentication_exempt_codes,
+            authorization_exempt_codes,
             ..
         } = &self.settings;
 
+        // Permissions belong to a user. So a request that needs one is authenticated even if its
+        // code is exempt from authentication.
         let needs_permission =
-            *authorization_enabled && !authorization_whitelist.contains(&request_code);
-        if !needs_permission && authentication_whitelist.contains(&request_code) {
+            *authorization_enabled && !authorization_exempt_codes.contains(&request_code);
+        if !needs_permission && authentication_exempt_codes.contains(&request_code) {
             return Ok(());
         }
 
@@ -375,8 +383,8 @@ impl AclUserManager {
     }
 
     /// Replaces the table with the master's. `version_before_fetch` is this table's version from
-    /// before the master's table was fetched. If the state log has changed this table since, it may
-    /// be newer than the master's, so nothing happens.
+    /// before the master's table was fetched. If the state log has changed this table since then,
+    /// this table may be the newer one, and is kept.
     pub fn sync_from_master(
         &self,
         version_before_fetch: DataVersion,
@@ -389,7 +397,7 @@ impl AclUserManager {
             self.publish(
                 self.table
                     .load()
-                    .replaced(master.data_version, master.users),
+                    .build_replacement(master.data_version, master.users),
             );
             self.save();
         }
@@ -401,7 +409,11 @@ impl AclUserManager {
         let _writing = self.write_lock.lock();
         let is_newer = other.data_version.counter > self.data_version().counter;
         if is_newer {
-            self.publish(self.table.load().replaced(other.data_version, other.users));
+            self.publish(
+                self.table
+                    .load()
+                    .build_replacement(other.data_version, other.users),
+            );
             self.save();
         }
         is_newer
@@ -427,12 +439,15 @@ impl AclUserManager {
         }
     }
 
-    /// Replaces or deletes one user. Each change gets its own version, so that two tables with the
-    /// same version are equal, no matter where their logs end.
+    /// Stores a user, or deletes it if `user` is `None`. The caller holds `write_lock`.
+    ///
+    /// Each change gets its own version, so that two tables with the same version are equal, no
+    /// matter where their logs end.
     fn put(&self, name: &str, user: Option<AclUser>) -> Result<(), PutError> {
         let mut table = CompiledAclUserTable::clone(&self.table.load());
 
-        // The new version must exceed those of former masters and that of a restored table.
+        // The new version must exceed that of a restored table, and all versions of former masters.
+        // For the latter, it starts from the time at which this broker became master.
         let version = &mut table.data_version;
         version.next_version(self.clock.now_ms());
         let since_ms = self.master_since_ms.load(Ordering::Acquire);

@@ -80,7 +80,8 @@ impl LatencyHistogram {
     }
 }
 
-/// The response codes with which a broker fails a valid send. All others count as `OTHER`.
+/// The response codes with which a broker fails a valid send. All other codes are counted under
+/// `OTHER`.
 const BROKER_FAILURES: [i32; 6] = [
     response_code::FLUSH_DISK_TIMEOUT,
     response_code::FLUSH_SLAVE_TIMEOUT,

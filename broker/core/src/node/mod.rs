@@ -33,8 +33,8 @@ use crate::node::settings::BrokerSettings;
 /// The memory budget of a broker without a memory limit. Together with the commit log's tail cache
 /// and the program itself, it fits into the 128 MiB that the operator requests by default.
 const DEFAULT_MEMORY_BUDGET_BYTES: usize = 64 << 20;
-/// How long a master may leave forwarded oneway requests unread, as it does under a low quota. TCP
-/// detects a failed master much earlier.
+/// How long a master may leave forwarded oneway requests unread, which happens if a low quota
+/// throttles them. The limit can be this long because TCP detects a failed master much earlier.
 pub const MAX_FORWARDING_STALL: std::time::Duration = std::time::Duration::from_hours(1);
 
 /// Why [`BrokerNode::write_config`] failed.
@@ -145,6 +145,9 @@ impl BrokerNode {
 
         let raw_config = &settings.raw_config;
         let store_host = SocketAddr::new(settings.advertised_ip, listen_address.port());
+
+        // A positive `memoryBudgetBytes` sets the budget. Otherwise the budget is derived from the
+        // process's memory limit, if it has one.
         let memory = match (
             usize::try_from(raw_config.memory_budget_bytes),
             settings.memory_limit_bytes,
@@ -252,7 +255,7 @@ impl BrokerNode {
             return Err(BrokerConfigWriteError::NoFile);
         };
 
-        // This lock also serializes writers of the file.
+        // The lock of the version also keeps two threads from writing the file at once.
         let _writing = self.config_version.lock();
         let text = std::fs::read(path)?;
         let merged = config::broker::merge_file(&text, changes)?;
@@ -361,8 +364,10 @@ impl BrokerNode {
     /// Generates a unique key for a message whose producer has not set one (as RocketMQ 4.9 does).
     pub fn next_unique_key(&self) -> String {
         let counter = self.unique_key_counter.fetch_add(1, Ordering::Relaxed);
+
+        // As in clients, the prefix is followed by eight hex digits that depend on the time, and by
+        // four digits of a counter.
         let [a, b, _, _] = (self.clock.now_ms() as u32).to_be_bytes();
-        // The first eight digits depend on the time, the last four are a counter, as in clients.
         let low = self.clock.now_ms() as u16;
         format!(
             "{}{a:02X}{b:02X}{low:04X}{:04X}",
@@ -398,6 +403,8 @@ impl BrokerNode {
     }
 }
 
+/// Encodes the properties that the broker adds to every message. Byte 1 separates a name from its
+/// value, and byte 2 ends a property.
 fn added_properties(config: &BrokerConfig) -> Vec<u8> {
     format!(
         "MSG_REGION\u{1}{}\u{2}TRACE_ON\u{1}{}\u{2}CLUSTER\u{1}{}\u{2}",
@@ -406,6 +413,8 @@ fn added_properties(config: &BrokerConfig) -> Vec<u8> {
     .into_bytes()
 }
 
+/// The fixed part of the unique keys that this process generates: its IP address, process id and
+/// start time, in hex.
 fn unique_key_prefix(ip: IpAddr, boot_timestamp: i64) -> String {
     let hex = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02X}")).collect::<String>();
     let ip = match ip {

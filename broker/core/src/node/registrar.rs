@@ -13,7 +13,7 @@ const REGISTRATION_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request to the registration thread.
 pub enum NamesrvRegistrarCommand {
-    /// Register these changed topics. The number is the sequence number of this change.
+    /// Register these changed topics. The `u64` is the sequence number of this change.
     Topics(Vec<String>, u64),
     /// A send has created this topic. Create it on every other master of the cluster, too.
     Spread(TopicConfig),
@@ -146,8 +146,8 @@ impl NamesrvRegistrar {
         let _ = tokio::time::timeout(REGISTRATION_WAIT_TIMEOUT, registration).await;
     }
 
-    /// Waits until all known name servers have accepted a registration. If there is an error, one
-    /// name server is enough.
+    /// Waits until all known name servers have accepted a registration, or until at least one has
+    /// accepted it and another has failed.
     pub async fn wait_registered(&self) {
         loop {
             let notified = self.state.topic_changes_registered.notified();

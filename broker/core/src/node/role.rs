@@ -1,6 +1,6 @@
-//! The current role of the broker in its group. The configuration sets it once (master or slave);
-//! in a dledger group and in controller mode, elections change it. Only [`crate::leadership`]
-//! writes it.
+//! The current role of the broker in its group. With fixed roles, the configuration sets the role
+//! once (master or slave). In a dledger group and in controller mode, elections change it. Only
+//! [`crate::leadership`] writes the role.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};

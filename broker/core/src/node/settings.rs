@@ -54,6 +54,8 @@ impl BrokerSettings {
                 "expected an IP address of this machine, or 0.0.0.0",
             );
         };
+
+        // The port of the VIP channel is `listenPort` - 2.
         if matches!(config.listen_port, 1 | 2) {
             return refuse(
                 "listenPort",
@@ -64,6 +66,9 @@ impl BrokerSettings {
 
         let host_for_clients = parse_host("brokerIP1", &config.broker_ip1)?;
         parse_host("brokerIP2", &config.broker_ip2)?;
+
+        // Stored messages and message ids need an IP address. If `brokerIP1` is a host name, the
+        // address chosen here serves until `resolve_advertised` has resolved that name.
         let advertised_ip = match &host_for_clients {
             Some(AdvertisedHost::Ip(ip)) => *ip,
             _ if !bind_address.is_unspecified() => bind_address,
@@ -77,6 +82,8 @@ impl BrokerSettings {
 
         let store_root: PathBuf = config.store_path_root_dir.clone().into();
         check_store_paths(&config)?;
+
+        // `check_ranges` has skipped the keys that are clamped to their range instead of rejected.
         config.clamp();
 
         let (credentials, authentication) = auth_settings(&config)?;
@@ -162,7 +169,7 @@ fn parse_host(key: &'static str, text: &str) -> Result<Option<AdvertisedHost>, C
     if text.is_empty() {
         return Ok(None);
     }
-    match AdvertisedHost::read(text) {
+    match AdvertisedHost::parse(text) {
         Some(host) => Ok(Some(host)),
         None => refuse(key, text, "expected an IP address or a host name"),
     }
@@ -184,7 +191,8 @@ fn configure_dledger_member(
         );
     }
 
-    // In a dledger group only the election decides who is master.
+    // In a dledger group only the election decides who is master, so the configured role and id are
+    // ignored.
     config.broker_role = BrokerRole::SyncMaster;
     config.broker_id = 0;
 
@@ -227,7 +235,8 @@ fn check_switches(config: &BrokerConfig) -> Result<(), ConfigError> {
 /// Makes the broker id consistent with the role, and validates the cluster and broker names.
 fn normalize_identity(config: &mut BrokerConfig) -> Result<(), ConfigError> {
     match config.broker_role {
-        // The election decides, and a slave is promoted instead of acting for its master.
+        // The election decides the role and the id. A slave is promoted when its master fails, so
+        // it never has to act for the master.
         _ if config.enable_controller_mode => config.enable_slave_acting_master = false,
         BrokerRole::Slave if config.broker_id <= 0 => {
             return refuse(
@@ -261,6 +270,7 @@ fn normalize_identity(config: &mut BrokerConfig) -> Result<(), ConfigError> {
     Ok(())
 }
 
+/// Rejects a number that is outside of its key's range, unless the key is clamped instead.
 fn check_ranges(config: &BrokerConfig) -> Result<(), ConfigError> {
     for key in KEYS.iter().filter(|key| !CLAMPED_KEYS.contains(&key.name)) {
         if let Some((value, low, high)) = key.out_of_range(config) {
@@ -306,6 +316,7 @@ fn auth_settings(
         &config.inner_client_authentication_credentials,
     )?;
 
+    // Other brokers sign their requests with the same credentials, so these are super users, too.
     let mut super_users = Vec::from_iter(parse_initial_user(config)?);
     super_users.extend(
         credentials
@@ -396,6 +407,7 @@ fn dledger_config(config: &BrokerConfig) -> Result<Option<DLedgerConfig>, Config
         );
     };
 
+    // The member listens on the port of its own entry in `dLegerPeers`.
     let peers = parse_dledger_peers(&config.d_leger_peers)?;
     let Some(port) = peers
         .get(&self_id)
@@ -480,14 +492,16 @@ pub fn own_pod() -> Option<String> {
     std::env::var("POD_NAME").ok()
 }
 
-/// The name under which the member `own_id` logs the member `id` of its dledger group: the name of
-/// its pod, as in `rocketctl status`, or else `nK`.
+/// Returns the name of the dledger member `id` for log messages: the name of its pod, as in
+/// `rocketctl status`, or else `nK`. `own_id` is the id of this member.
 pub fn display_name(own_id: u64, id: u64) -> String {
     let pod = own_pod().and_then(|own| sibling_pod(&own, own_id, id));
     pod.unwrap_or_else(|| name_of(id))
 }
 
-/// The pod of the member `id`, if the ids follow the ordinals of a StatefulSet.
+/// Derives the pod name of the member `id` from this member's pod name, assuming that the member
+/// with the id K + 1 runs in the pod `<StatefulSet>-K`. Returns `None` if `own_pod` and `own_id` do
+/// not follow that rule.
 fn sibling_pod(own_pod: &str, own_id: u64, id: u64) -> Option<String> {
     let stateful_set = own_pod.strip_suffix(&format!("-{}", own_id.checked_sub(1)?))?;
     Some(format!("{stateful_set}-{}", id.checked_sub(1)?))
@@ -509,6 +523,7 @@ const ADVERTISED_HOST_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long startup waits for a name in `brokerIP1` to resolve. After this time the broker starts
 /// without having resolved it.
 const BROKER_IP1_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause between two attempts to resolve a host name.
 const ADVERTISED_HOST_PAUSE: Duration = Duration::from_millis(500);
 
 /// The host at which clients and other brokers reach this broker.
@@ -520,7 +535,8 @@ enum AdvertisedHost {
 }
 
 impl AdvertisedHost {
-    fn read(text: &str) -> Option<Self> {
+    /// Parses an IP address, which may be in square brackets, or a host name.
+    fn parse(text: &str) -> Option<Self> {
         let literal = text.strip_prefix('[').and_then(|t| t.strip_suffix(']'));
         if let Ok(ip) = literal.unwrap_or(text).parse() {
             return Some(Self::Ip(ip));
@@ -537,8 +553,8 @@ impl AdvertisedHost {
 
     /// Parses a host. Returns `None` if the text is malformed or an unspecified address, to which
     /// nobody can connect.
-    fn reachable(text: &str) -> Option<Self> {
-        Self::read(text).filter(|host| !matches!(host, Self::Ip(ip) if ip.is_unspecified()))
+    fn parse_reachable(text: &str) -> Option<Self> {
+        Self::parse(text).filter(|host| !matches!(host, Self::Ip(ip) if ip.is_unspecified()))
     }
 
     fn with_port(&self, port: u16) -> String {
@@ -573,7 +589,8 @@ pub struct BrokerSettings {
     pub commit_log_path: Option<PathBuf>,
     /// The address on which the broker listens.
     pub bind_address: IpAddr,
-    /// The IP address in stored messages and message ids: that of `brokerIP1`.
+    /// The IP address in stored messages and message ids. It is the address of `brokerIP1` or
+    /// `advertisedHost`, or else an address of this machine.
     pub advertised_ip: IpAddr,
     /// `brokerIP1`, if it was set at the start.
     host_for_clients: Option<AdvertisedHost>,
@@ -667,9 +684,9 @@ impl BrokerSettings {
     /// Fills in the values that are derived from the machine or from other keys.
     pub fn complete(&self, mut config: BrokerConfig) -> BrokerConfig {
         if config.advertised_host.is_empty() {
-            config.broker_ip1 = self.host(&config).to_string();
+            config.broker_ip1 = self.client_host(&config).to_string();
             if config.broker_ip2.is_empty() {
-                config.broker_ip2 = self.host(&self.raw_config).to_string();
+                config.broker_ip2 = self.client_host(&self.raw_config).to_string();
             }
         }
 
@@ -685,26 +702,33 @@ impl BrokerSettings {
         config
     }
 
-    fn host(&self, config: &BrokerConfig) -> AdvertisedHost {
-        AdvertisedHost::reachable(&config.broker_ip1)
+    /// The host for clients: `brokerIP1` in `config`, or else [`Self::advertised_ip`].
+    fn client_host(&self, config: &BrokerConfig) -> AdvertisedHost {
+        AdvertisedHost::parse_reachable(&config.broker_ip1)
             .unwrap_or(AdvertisedHost::Ip(self.advertised_ip))
     }
 
     /// The address that clients and name servers use for this broker, according to `config`.
     pub fn address_for_clients(&self, config: &BrokerConfig, port: u16) -> String {
-        self.host(config).with_port(port)
+        self.client_host(config).with_port(port)
     }
 
-    /// The address for the other brokers of the group. It does not follow a change of `brokerIP1`,
-    /// which is often an address that only clients reach.
+    /// The address that the other brokers of the group use for this broker: `brokerIP2`, or else
+    /// the `brokerIP1` with which the broker started. A later change of `brokerIP1` is ignored,
+    /// because the new value is often an address that only clients reach.
     pub fn address_for_brokers(&self, config: &BrokerConfig, port: u16) -> String {
-        AdvertisedHost::reachable(&config.broker_ip2)
-            .unwrap_or_else(|| self.host(&self.raw_config))
+        AdvertisedHost::parse_reachable(&config.broker_ip2)
+            .unwrap_or_else(|| self.client_host(&self.raw_config))
             .with_port(port)
     }
 
-    /// Resolves the host name in `brokerIP1` or `advertisedHost`. Retries for a while, because the
-    /// DNS name of a new Kubernetes Service may not exist yet.
+    /// Resolves the host name in `brokerIP1`, or else in `advertisedHost`, and stores the result in
+    /// [`Self::advertised_ip`]. Does nothing if there is no such name. Retries for a while, because
+    /// the DNS name of a new Kubernetes Service may not exist yet.
+    ///
+    /// # Errors
+    ///
+    /// If `advertisedHost` cannot be resolved in time. For `brokerIP1`, that only causes a warning.
     pub async fn resolve_advertised(&mut self) -> Result<(), ConfigError> {
         let (name, timeout) = match &self.host_for_clients {
             Some(AdvertisedHost::Ip(_)) => return Ok(()),
@@ -734,7 +758,8 @@ impl BrokerSettings {
                     return Ok(());
                 }
                 Err(error) if Instant::now() >= deadline => {
-                    if self.host_for_clients.is_some() {
+                    let is_name_from_broker_ip1 = self.host_for_clients.is_some();
+                    if is_name_from_broker_ip1 {
                         // This is not fatal: clients are given the name, and may be able to resolve
                         // it.
                         tracing::warn!(
@@ -765,8 +790,8 @@ impl BrokerSettings {
 /// The source address of packets to other machines, preferring IPv4. No packet is sent. Without a
 /// route, this is the loopback address.
 fn local_address() -> IpAddr {
-    // These addresses are reserved for documentation. Connecting a datagram socket only looks up
-    // the route.
+    // Each pair has a local address to bind and a remote address that is reserved for
+    // documentation. Connecting a datagram socket only looks up the route.
     let routes: [(IpAddr, IpAddr); 2] = [
         (
             Ipv4Addr::UNSPECIFIED.into(),

@@ -84,8 +84,9 @@ impl StatsItem {
         self.value.load(Relaxed)
     }
 
-    /// Stores the samples that are due. Returns false if the item has not changed for a day.
-    fn sample(&self, now_ms: i64) -> bool {
+    /// Stores the samples that are due. Returns whether the item is in use, which means that its
+    /// value has changed within the last day.
+    fn store_samples(&self, now_ms: i64) -> bool {
         let now = StatsSample {
             at_ms: now_ms,
             value: self.value.load(Relaxed),
@@ -93,6 +94,9 @@ impl StatsItem {
         };
 
         let mut history = self.history.lock();
+
+        // Track the age of the item and its last change. A time of 0 means that this is the first
+        // call.
         if history.began_at_ms == 0 {
             history.began_at_ms = now_ms;
         }
@@ -123,6 +127,8 @@ impl StatsItem {
         now_ms - *changed_at_ms < UNUSED_AFTER_MS
     }
 
+    /// The sum, the rate per second and the average per addition, between the first and the last
+    /// of the samples that `window` selects.
     fn rate(
         &self,
         window: impl FnOnce(&StatsHistory) -> &VecDeque<StatsSample>,
@@ -289,8 +295,8 @@ impl BrokerStatsManager {
     /// on. Look it up once and keep it.
     pub fn topic(&self, topic: &str) -> TopicStats {
         TopicStats {
-            put_nums: self.item(TOPIC_PUT_NUMS, topic),
-            put_size: self.item(TOPIC_PUT_SIZE, topic),
+            put_nums: self.item_or_insert(TOPIC_PUT_NUMS, topic),
+            put_size: self.item_or_insert(TOPIC_PUT_SIZE, topic),
         }
     }
 
@@ -298,8 +304,8 @@ impl BrokerStatsManager {
     pub fn group(&self, topic: &str, group: &str) -> ConsumerGroupGetStats {
         let key = format!("{topic}@{group}");
         ConsumerGroupGetStats {
-            get_nums: self.item(GROUP_GET_NUMS, &key),
-            get_size: self.item(GROUP_GET_SIZE, &key),
+            get_nums: self.item_or_insert(GROUP_GET_NUMS, &key),
+            get_size: self.item_or_insert(GROUP_GET_SIZE, &key),
         }
     }
 
@@ -322,37 +328,37 @@ impl BrokerStatsManager {
     }
 
     /// Counts a pull that found no message.
-    pub fn get_missed(&self) {
+    pub fn record_empty_pull(&self) {
         self.totals.get_miss.fetch_add(1, Relaxed);
     }
 
     /// Records the duration of a read from the store. Only the maximum is kept.
-    pub fn get_time(&self, millis: u64) {
+    pub fn record_get_time(&self, millis: u64) {
         self.totals.get_time_max_ms.fetch_max(millis, Relaxed);
     }
 
     /// Counts a message that a consumer sent back with CONSUMER_SEND_MSG_BACK (36).
-    pub fn sent_back(&self, topic: &str, group: &str) {
-        self.item(SNDBCK_PUT_NUMS, &format!("{topic}@{group}"))
+    pub fn record_send_back(&self, topic: &str, group: &str) {
+        self.item_or_insert(SNDBCK_PUT_NUMS, &format!("{topic}@{group}"))
             .add(1, 1);
     }
 
     /// The consumption rate of a group on a topic over the last minute, for GET_CONSUME_STATS
     /// (208).
     pub fn group_tps(&self, topic: &str, group: &str) -> f64 {
-        self.existing(GROUP_GET_NUMS, &format!("{topic}@{group}"))
+        self.find_item(GROUP_GET_NUMS, &format!("{topic}@{group}"))
             .map_or(0.0, |item| item.tps())
     }
 
     /// The send rate of a topic over the last minute, for GET_TOPIC_STATS_INFO (202).
     pub fn topic_tps(&self, topic: &str) -> f64 {
-        self.existing(TOPIC_PUT_NUMS, topic)
+        self.find_item(TOPIC_PUT_NUMS, topic)
             .map_or(0.0, |item| item.tps())
     }
 
     /// The response to VIEW_BROKER_STATS_DATA (315); `None` if there is no such item.
     pub fn data(&self, name: &str, key: &str) -> Option<BrokerStatsData> {
-        self.existing(name, key).map(|item| item.data())
+        self.find_item(name, key).map(|item| item.data())
     }
 
     /// The sums of all items with this name, ordered by their keys.
@@ -367,7 +373,7 @@ impl BrokerStatsManager {
 
     /// The sum of one item; 0 if there is no such item.
     pub fn sum(&self, name: &str, key: &str) -> u64 {
-        self.existing(name, key).map_or(0, |item| item.value())
+        self.find_item(name, key).map_or(0, |item| item.value())
     }
 
     pub fn remove_topic(&self, topic: &str) {
@@ -405,13 +411,15 @@ impl BrokerStatsManager {
     pub fn tick(&self, now: Duration, day: i64) {
         let now_ms = i64::try_from(now.as_millis()).unwrap_or(i64::MAX);
         self.sample_totals(now_ms);
-        self.watch_midnight(day);
+        self.roll_over_at_midnight(day);
 
+        // Items are sampled less often than the totals: at the interval of their shortest window.
         if now_ms - self.items_sampled_at_ms.load(Relaxed) < MINUTE.sample_interval_ms {
             return;
         }
         self.items_sampled_at_ms.store(now_ms, Relaxed);
 
+        // Copy the references, so that the table is not locked while the items are sampled.
         let item_handles: Vec<(&'static str, Box<str>, Arc<StatsItem>)> = {
             let items = self.items.read();
             items
@@ -424,9 +432,9 @@ impl BrokerStatsManager {
         };
 
         for (name, key, item) in item_handles {
-            let is_used = item.sample(now_ms);
-            // Updates through a remaining handle would go to an item that is no longer visible, so
-            // only items without handles are deleted. The two references are the table's and this
+            let is_used = item.store_samples(now_ms);
+            // Delete an unused item only if nobody has a handle to it, because updates through that
+            // handle would be lost. Without handles there are two references: the table's and this
             // loop's.
             if !is_used && Arc::strong_count(&item) == 2 {
                 self.items
@@ -452,7 +460,8 @@ impl BrokerStatsManager {
         }
     }
 
-    fn watch_midnight(&self, day: i64) {
+    /// Records the totals of sent and consumed messages if `day` is a new day.
+    fn roll_over_at_midnight(&self, day: i64) {
         let mut midnight_totals = self.midnight_totals.lock();
         // A clock that is set back across midnight does not start a new day, and neither does
         // passing the same midnight a second time.
@@ -470,6 +479,7 @@ impl BrokerStatsManager {
         midnight_totals.day = day;
     }
 
+    /// The rates of `counter` over the last 10, 60 and 600 samples, which are one second apart.
     fn tps(&self, counter: impl Fn(&MessageTotalsSnapshot) -> u64) -> TpsRates {
         let samples = self.totals_snapshots.lock();
         let Some(last) = samples.back() else {
@@ -535,8 +545,9 @@ impl BrokerStatsManager {
         (last.at_ms - idle_since_ms).max(0)
     }
 
-    /// Restarts [`Self::idle_ms`] at zero, because clients have not yet learned that they should
-    /// send to another broker.
+    /// Restarts [`Self::idle_ms`] at zero. Call this when the broker's permission changes: clients
+    /// have not learned of the change yet, so earlier idle time does not show that they have
+    /// stopped sending.
     pub fn reset_idle_time(&self) {
         let now_ms = self
             .totals_snapshots
@@ -569,12 +580,12 @@ impl BrokerStatsManager {
         *self.midnight_totals.lock()
     }
 
-    fn existing(&self, name: &str, key: &str) -> Option<Arc<StatsItem>> {
+    fn find_item(&self, name: &str, key: &str) -> Option<Arc<StatsItem>> {
         self.items.read().get(name)?.get(key).cloned()
     }
 
-    fn item(&self, name: &'static str, key: &str) -> Arc<StatsItem> {
-        if let Some(item) = self.existing(name, key) {
+    fn item_or_insert(&self, name: &'static str, key: &str) -> Arc<StatsItem> {
+        if let Some(item) = self.find_item(name, key) {
             return item;
         }
         Arc::clone(

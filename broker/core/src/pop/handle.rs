@@ -77,8 +77,10 @@ pub struct InvalidReceiptHandle;
 impl FromStr for ReceiptHandle {
     type Err = InvalidReceiptHandle;
 
+    /// Parses `startOffset popTime invisibleTime reviveQueueId topicKind brokerName queueId
+    /// queueOffset`, optionally followed by `$liteTopic`. Other trailing fields are ignored.
     fn from_str(text: &str) -> Result<Self, InvalidReceiptHandle> {
-        fn next<'a, T: FromStr>(
+        fn parse_next<'a, T: FromStr>(
             parts: &mut impl Iterator<Item = &'a str>,
         ) -> Result<T, InvalidReceiptHandle> {
             let part = parts.next().ok_or(InvalidReceiptHandle)?;
@@ -87,19 +89,19 @@ impl FromStr for ReceiptHandle {
 
         let parts = &mut text.split(' ');
         let batch = PopBatchId {
-            start_offset: next(parts)?,
-            pop_time: next(parts)?,
+            start_offset: parse_next(parts)?,
+            pop_time: parse_next(parts)?,
         };
-        let invisible_ms = next(parts)?;
-        let revive_queue_id = next(parts)?;
-        let topic_kind = match next::<u8>(parts)? {
+        let invisible_ms = parse_next(parts)?;
+        let revive_queue_id = parse_next(parts)?;
+        let topic_kind = match parse_next::<u8>(parts)? {
             0 => PopSourceTopicKind::Topic,
             1 => PopSourceTopicKind::Retry,
             2 => PopSourceTopicKind::RetryV2,
             _ => return Err(InvalidReceiptHandle),
         };
         let broker_name = parts.next().ok_or(InvalidReceiptHandle)?.into();
-        let id = next(parts)?;
+        let id = parse_next(parts)?;
 
         Ok(Self {
             batch,
@@ -107,7 +109,7 @@ impl FromStr for ReceiptHandle {
             revive_queue_id,
             queue: PopQueueId { topic_kind, id },
             broker_name,
-            queue_offset: next(parts)?,
+            queue_offset: parse_next(parts)?,
             lite_topic: parts
                 .next()
                 .and_then(|last| Some(last.strip_prefix('$')?.into())),

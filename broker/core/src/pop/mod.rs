@@ -1,6 +1,7 @@
 //! Messages that consumers have popped (5.x). A popped message is *on lease*: no other consumer
 //! gets it until it is acknowledged or its invisible time expires. An expired message goes to the
-//! group's retry topic.
+//! group's retry topic. A lease may have a *holder*: a connected consumer for which the broker
+//! renews it automatically.
 //!
 //! Every change is stored in a dedicated topic ([`record`]) before the broker responds, so leases
 //! are replicated like messages. When a broker becomes master, it restores them from that topic.
@@ -126,7 +127,8 @@ pub struct GroupTopicPopLeasesInner {
     pub queues: BTreeMap<PopQueueId, QueuePopLeases>,
     /// Queues that a thread is currently reading from disk, without holding the lock.
     pub queues_being_read: HashSet<PopQueueId>,
-    /// Whether a consumer must be woken, because it found only queues that were being read.
+    /// Whether a consumer found only queues in [`Self::queues_being_read`], and must therefore be
+    /// woken when a read ends.
     pub needs_consumer_wakeup: bool,
     /// When a consumer has last asked for messages, on the monotonic clock.
     pub last_pop_at: Option<Duration>,
@@ -171,12 +173,12 @@ type BatchesByHolder = HashMap<PopAutoRenewConsumerId, Vec<AutoRenewedPopBatch>>
 pub struct PopLeaseTableLoader(HashMap<(Box<str>, Box<str>), BTreeMap<PopQueueId, QueuePopLeases>>);
 
 impl PopLeaseTableLoader {
-    /// Adds the content of a record, for the queues that `applies` accepts by group, topic and id.
-    /// Call this in the order of the log.
+    /// Applies the entries of a record's `body`. A change is skipped unless `should_apply` returns
+    /// true for its group, topic and queue id. Call this in the order of the log.
     pub fn record(
         &mut self,
         body: &[u8],
-        mut applies: impl FnMut(&str, &str, PopQueueId) -> bool,
+        mut should_apply: impl FnMut(&str, &str, PopQueueId) -> bool,
     ) -> Result<(), record::MalformedPopLeaseRecord> {
         record::read(body, |entry| match entry {
             PopLeaseRecordEntry::GroupCleared(cleared) => {
@@ -188,7 +190,7 @@ impl PopLeaseTableLoader {
                 queue,
                 change,
             } => {
-                if applies(group, topic, queue) {
+                if should_apply(group, topic, queue) {
                     let queues = self.0.entry((group.into(), topic.into())).or_default();
                     queues.entry(queue).or_default().apply(&change);
                 }
@@ -252,7 +254,8 @@ impl Default for PopLeaseTable {
 struct PopReviveWakeupTimer {
     /// When the next lease expires, in ms since 1970.
     due_ms: i64,
-    /// False while the service is scanning for expired leases.
+    /// Whether the service waits for `due_ms`, and must be woken if that time is brought forward.
+    /// False while it is scanning for expired leases.
     is_armed: bool,
 }
 
@@ -343,7 +346,8 @@ impl PopLeaseTable {
 
     /// Waits until the leases are read from the log.
     pub async fn wait_loaded(&self) {
-        // The sender cannot be dropped during this call.
+        // The wait fails only if the sender is dropped, which cannot happen while `self` is
+        // borrowed.
         let _ = self
             .is_loaded
             .subscribe()
@@ -366,11 +370,13 @@ impl PopLeaseTable {
         *generation
     }
 
-    /// Installs leases that were loaded from the log. Returns false if the table was invalidated
-    /// since `generation`.
+    /// Installs leases that were loaded from the log. `generation` is the result of the
+    /// [`Self::invalidate`] that preceded the load. Returns false, and installs nothing, if the
+    /// table was invalidated again or queues were removed since then.
     ///
-    /// Nobody could renew leases while there was no master. So leases that have a holder last at
-    /// least until `held_until`, and wait for [`Self::claim`].
+    /// A *holder* is a consumer whose leases the broker renews automatically. No lease was renewed
+    /// while there was no master, so the leases of holders are extended to at least `held_until`.
+    /// This gives each holder time to reconnect and to [claim](Self::claim) its batches.
     pub fn replace(
         &self,
         mut loader: PopLeaseTableLoader,
@@ -382,10 +388,11 @@ impl PopLeaseTable {
             return false;
         }
 
-        let mut unclaimed = BatchesByHolder::new();
+        // Extend the leases that have a holder, and list their batches by holder.
+        let mut batches_by_holder = BatchesByHolder::new();
         for (group, topic, queue, leases) in loader.queues() {
-            for (holder, batch) in leases.prolong_held(held_until) {
-                unclaimed
+            for (holder, batch) in leases.extend_held_leases(held_until) {
+                batches_by_holder
                     .entry(holder)
                     .or_default()
                     .push(AutoRenewedPopBatch {
@@ -398,7 +405,8 @@ impl PopLeaseTable {
             }
         }
 
-        let mut table = PopLeasesByConsumerGroup::new();
+        // Build the new table.
+        let mut new_table = PopLeasesByConsumerGroup::new();
         for ((group, topic), queues) in loader.0 {
             let topic_leases = GroupTopicPopLeases {
                 group: group.clone(),
@@ -408,17 +416,19 @@ impl PopLeaseTable {
                     ..GroupTopicPopLeasesInner::default()
                 }),
             };
-            let topics = table.entry(group).or_default();
+            let topics = new_table.entry(group).or_default();
             topics.insert(topic, Arc::new(topic_leases));
         }
 
-        // A pop that arrived during the load may have created an entry in the old table.
-        let old_table = std::mem::replace(&mut *self.table.write(), table);
+        // A pop that arrived during the load may have created an entry in the old table, and may
+        // still refer to it. Close those entries, so that the pop cannot lock them and add leases
+        // that the new table would not have.
+        let old_table = std::mem::replace(&mut *self.table.write(), new_table);
         for topic_leases in old_table.values().flat_map(BTreeMap::values) {
             topic_leases.lease_queues.lock().is_closed = true;
         }
 
-        *self.batches_awaiting_reconnect.lock() = unclaimed;
+        *self.batches_awaiting_reconnect.lock() = batches_by_holder;
         self.is_loaded.send_replace(true);
         true
     }
@@ -481,8 +491,9 @@ impl PopLeaseTable {
         }
     }
 
-    /// Calls `scan`, which returns the time at which the next lease expires. Returns that time, or
-    /// an earlier one that [`Self::schedule_expiry`] has set during the scan.
+    /// Sets the revive timer, and returns the time of the revive service's next step. That is the
+    /// result of `scan`, which finds the next expiry of a lease, unless [`Self::schedule_expiry`]
+    /// has set an earlier time during the scan.
     pub fn next_expiry(&self, scan: impl FnOnce() -> i64) -> i64 {
         *self.revive_timer.lock() = PopReviveWakeupTimer {
             due_ms: i64::MAX,

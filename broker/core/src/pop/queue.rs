@@ -12,7 +12,7 @@ use std::num::NonZeroU64;
 pub const MAX_BATCH: usize = 32;
 /// Maximum number of entries in [`QueuePopLeases::unconfirmed_revives`]. Further entries are merged
 /// into the last one.
-const MAX_MOVED: usize = 16;
+const MAX_UNCONFIRMED_REVIVES: usize = 16;
 
 /// Identifies a batch within its queue. The consumer sends both numbers with each acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -58,7 +58,8 @@ pub struct OrderedPopBatchInfo {
 
 impl LeasedPopBatch {
     /// Creates a batch of the messages at these offsets, which must be ascending. Returns `None` if
-    /// there are none or too many.
+    /// there are no offsets or more than [`MAX_BATCH`], or if their distances do not fit into 32
+    /// bits.
     pub fn new(
         offsets: &[i64],
         invisible_until_ms: i64,
@@ -73,6 +74,8 @@ impl LeasedPopBatch {
             .zip(&distances)
             .all(|(index, distance)| index == *distance);
 
+        // Set one bit for each message. A full batch is a special case, because its shift would
+        // overflow.
         let unacked_bits = match offsets.len() {
             MAX_BATCH => u32::MAX,
             count if count < MAX_BATCH => (1 << count) - 1,
@@ -94,33 +97,34 @@ impl LeasedPopBatch {
     }
 
     /// The queue offset of the message with this bit, in a batch that begins at `start`.
-    fn offset(&self, start: i64, bit: usize) -> i64 {
+    fn offset_of_bit(&self, start: i64, bit: usize) -> i64 {
         let distance = self.offset_diffs.get(bit).copied();
         start + distance.map_or(bit as i64, i64::from)
     }
 
     /// The bit and the queue offset of each unacknowledged message, in a batch that begins at
     /// `start`.
-    pub fn messages(&self, start: i64) -> impl Iterator<Item = (usize, i64)> {
+    pub fn unacked_messages(&self, start: i64) -> impl Iterator<Item = (usize, i64)> {
         (0..MAX_BATCH)
             .filter(|bit| self.unacked_bits & 1 << bit != 0)
-            .map(move |bit| (bit, self.offset(start, bit)))
+            .map(move |bit| (bit, self.offset_of_bit(start, bit)))
     }
 
     /// The queue offset of the first unacknowledged message.
-    fn first(&self, start: i64) -> i64 {
-        self.offset(start, self.unacked_bits.trailing_zeros() as usize)
+    fn first_unacked_offset(&self, start: i64) -> i64 {
+        self.offset_of_bit(start, self.unacked_bits.trailing_zeros() as usize)
     }
 
-    /// The bit of the message at this queue offset; `None` unless it is an unacknowledged message of
-    /// this batch.
-    fn bit(&self, start: i64, offset: i64) -> Option<usize> {
-        let mut messages = self.messages(start);
+    /// The bit of the message at this queue offset; `None` unless it is an unacknowledged message
+    /// of this batch.
+    fn bit_of_offset(&self, start: i64, offset: i64) -> Option<usize> {
+        let mut messages = self.unacked_messages(start);
         messages.find_map(|(bit, message_offset)| (message_offset == offset).then_some(bit))
     }
 
-    /// How many times the message with this bit has been redelivered. Only ordered batches count that.
-    fn repeats(&self, bit: usize) -> u16 {
+    /// How many times the message with this bit has been redelivered. Always 0 for a batch that is
+    /// not consumed in order.
+    fn redelivery_count(&self, bit: usize) -> u16 {
         let order = self.ordered_pop_info.as_deref();
         order
             .and_then(|order| order.reconsume_times.get(bit))
@@ -162,9 +166,9 @@ pub enum OrderedPopDecision {
     /// New messages, from this offset on.
     Next(i64),
     /// Messages to redeliver, each as its offset and its number of redeliveries.
-    Again(Vec<(i64, u16)>),
+    Redeliver(Vec<(i64, u16)>),
     /// Nothing, because another consumer has messages of the queue.
-    Taken,
+    Blocked,
 }
 
 /// Messages whose lease has expired.
@@ -185,9 +189,9 @@ pub struct QueuePopLeases {
     /// The batches by the time at which their leases expire. An ordered batch is removed from this
     /// set once its expiry has been reported.
     batches_by_expiry: BTreeSet<(i64, PopBatchId)>,
-    /// Messages that were copied to another topic, as long as the copies are not durable. Each
-    /// entry has the log position at which the copies end, and the lowest queue offset of the
-    /// originals.
+    /// Expired messages that were *revived*, that is, copied to another topic, as long as the
+    /// copies are not durable. Each entry has the log position at which the copies end, and the
+    /// lowest queue offset of the originals.
     unconfirmed_revives: VecDeque<(u64, i64)>,
 }
 
@@ -206,13 +210,13 @@ impl QueuePopLeases {
     }
 
     /// Number of batches that are not completely acknowledged.
-    pub fn batches(&self) -> usize {
+    pub fn batch_count(&self) -> usize {
         self.batches.len()
     }
 
     /// Whether messages were copied to another topic and the copies are not durable yet, see
-    /// [`Self::moved`].
-    pub fn has_moved(&self) -> bool {
+    /// [`Self::record_revive`].
+    pub fn has_unconfirmed_revives(&self) -> bool {
         !self.unconfirmed_revives.is_empty()
     }
 
@@ -222,7 +226,7 @@ impl QueuePopLeases {
     }
 
     /// Number of messages on lease.
-    pub fn messages(&self) -> u64 {
+    pub fn message_count(&self) -> u64 {
         self.batches
             .values()
             .map(|batch| u64::from(batch.unacked_bits.count_ones()))
@@ -232,24 +236,27 @@ impl QueuePopLeases {
     /// The offset to commit: all messages before it are acknowledged, or durably copied to another
     /// topic.
     pub fn committable_offset(&self) -> i64 {
-        let mut floor = self.next_pop_offset;
+        let mut committable = self.next_pop_offset;
+
+        // The batches are sorted by their first offset, so the search ends at the first batch that
+        // cannot lower the result.
         for (id, batch) in &self.batches {
-            if id.start_offset >= floor {
+            if id.start_offset >= committable {
                 break;
             }
-            floor = floor.min(batch.first(id.start_offset));
+            committable = committable.min(batch.first_unacked_offset(id.start_offset));
         }
         self.unconfirmed_revives
             .iter()
             .map(|(_, lowest)| *lowest)
-            .fold(floor, i64::min)
+            .fold(committable, i64::min)
     }
 
     /// Whether the message was handed out and is not on lease any more.
-    pub fn has_ended(&self, offset: i64) -> bool {
+    pub fn has_lease_ended(&self, offset: i64) -> bool {
         let mut batches = self.batches.iter();
         offset < self.next_pop_offset
-            && !batches.any(|(id, batch)| batch.bit(id.start_offset, offset).is_some())
+            && !batches.any(|(id, batch)| batch.bit_of_offset(id.start_offset, offset).is_some())
     }
 
     /// When the next lease expires, in ms since 1970.
@@ -257,8 +264,9 @@ impl QueuePopLeases {
         self.batches_by_expiry.first().map(|(until, _)| *until)
     }
 
-    /// Hands out the messages at `offsets`. `next` is the offset after the last message that was
-    /// scanned.
+    /// Hands out the messages at `offsets`, which stay invisible from `pop_time` to `until`. `next`
+    /// is the offset after the last message that was scanned. Returns `None` if the offsets do not
+    /// form a [batch](LeasedPopBatch::new).
     pub fn lease(
         &self,
         offsets: &[i64],
@@ -268,14 +276,14 @@ impl QueuePopLeases {
     ) -> Option<PopLeaseChange> {
         let start = *offsets.first()?;
         Some(PopLeaseChange::Leased {
-            id: self.free_id(start, pop_time),
+            id: self.unused_batch_id(start, pop_time),
             batch: LeasedPopBatch::new(offsets, until, order)?,
             next: next.max(self.next_pop_offset),
         })
     }
 
     /// An unused batch id. The pop time is incremented until the id is unique.
-    fn free_id(&self, start_offset: i64, pop_time: i64) -> PopBatchId {
+    fn unused_batch_id(&self, start_offset: i64, pop_time: i64) -> PopBatchId {
         let mut id = PopBatchId {
             start_offset,
             pop_time,
@@ -288,16 +296,22 @@ impl QueuePopLeases {
 
     /// Acknowledges a message. Returns `None` if it is not on lease in this batch.
     pub fn release(&self, id: PopBatchId, offset: i64) -> Option<PopLeaseChange> {
-        let bit = self.batches.get(&id)?.bit(id.start_offset, offset)?;
+        let bit = self
+            .batches
+            .get(&id)?
+            .bit_of_offset(id.start_offset, offset)?;
         Some(PopLeaseChange::Released {
             id,
             messages: 1 << bit,
         })
     }
 
-    /// Changes when a message's lease expires. The message moves into a batch of its own, so the
-    /// old batch id is no longer valid for it. Returns `None` if the message is not on lease in
-    /// this batch.
+    /// Makes a message's lease expire at `until`. The message moves into a batch of its own with
+    /// this `pop_time`, so the old batch id is no longer valid for it.
+    ///
+    /// Returns the new batch id and two changes: one releases the message from the old batch, and
+    /// the other leases it in the new one. Returns `None` if the message is not on lease in the
+    /// batch `id`.
     pub fn extend(
         &self,
         id: PopBatchId,
@@ -305,21 +319,22 @@ impl QueuePopLeases {
         (pop_time, until): (i64, i64),
     ) -> Option<(PopBatchId, [PopLeaseChange; 2])> {
         let batch = self.batches.get(&id)?;
-        let bit = batch.bit(id.start_offset, offset)?;
+        let bit = batch.bit_of_offset(id.start_offset, offset)?;
 
+        // An ordered message keeps its attempt id and its redelivery count.
         let order = batch
             .ordered_pop_info
             .as_deref()
             .map(|order| OrderedPopBatchInfo {
                 attempt_id: order.attempt_id.clone(),
-                reconsume_times: Box::new([batch.repeats(bit)]),
+                reconsume_times: Box::new([batch.redelivery_count(bit)]),
             });
 
         let released = PopLeaseChange::Released {
             id,
             messages: 1 << bit,
         };
-        let new_id = self.free_id(offset, pop_time);
+        let new_id = self.unused_batch_id(offset, pop_time);
         let leased = PopLeaseChange::Leased {
             id: new_id,
             batch: LeasedPopBatch::new(&[offset], until, order)?,
@@ -349,26 +364,26 @@ impl QueuePopLeases {
             .is_some_and(|batch| batch.skips_reconsume_increment)
     }
 
-    /// The batch that was handed out at `pop_time` and contains the message at `offset`.
+    /// The batch that was handed out at `pop_time` and contains the message at `offset_of_bit`.
     pub fn batch_of(&self, pop_time: i64, offset: i64) -> Option<PopBatchId> {
         self.batches
             .iter()
             .find(|(id, batch)| {
-                id.pop_time == pop_time && batch.bit(id.start_offset, offset).is_some()
+                id.pop_time == pop_time && batch.bit_of_offset(id.start_offset, offset).is_some()
             })
             .map(|(id, _)| *id)
     }
 
     /// Whether any lease has not expired yet.
-    pub fn is_taken(&self, now: i64) -> bool {
+    pub fn has_unexpired_lease(&self, now: i64) -> bool {
         self.batches
             .values()
             .any(|batch| batch.invisible_until_ms > now)
     }
 
-    /// Makes [`Self::expired`] report every lease that has not expired yet, even one that it has
-    /// reported before. Returns when the next lease expires.
-    pub fn watch_expiry(&mut self, now: i64) -> Option<i64> {
+    /// Makes [`Self::collect_expired`] report each lease that has not expired yet when it does
+    /// expire, even an ordered lease that was reported before. Returns when the next lease expires.
+    pub fn rearm_expiry_reports(&mut self, now: i64) -> Option<i64> {
         let unexpired_batches = self
             .batches
             .iter()
@@ -398,41 +413,50 @@ impl QueuePopLeases {
         })
     }
 
-    /// Decides which messages a consumer that reads in order gets next. While messages are on
-    /// lease, they are given only to a consumer that retries with the same attempt id.
-    pub fn next_ordered(&self, attempt: &str, now: i64) -> OrderedPopDecision {
+    /// Decides which messages a consumer that reads in order gets next.
+    ///
+    /// The consumer gets new messages only when all earlier ones are acknowledged. Unacknowledged
+    /// messages are redelivered when all their leases have expired. Before that, they are given
+    /// only to a consumer that repeats a pop with the same `attempt_id`, because it has missed the
+    /// response.
+    pub fn next_ordered(&self, attempt_id: &str, now: i64) -> OrderedPopDecision {
         if self.batches.is_empty() {
             return OrderedPopDecision::Next(self.next_pop_offset);
         }
 
-        let is_taken = self.is_taken(now);
+        let has_unexpired_lease = self.has_unexpired_lease(now);
         let is_same_attempt = |batch: &LeasedPopBatch| {
             let order = batch.ordered_pop_info.as_deref();
-            !attempt.is_empty() && order.is_some_and(|order| *order.attempt_id == *attempt)
+            !attempt_id.is_empty() && order.is_some_and(|order| *order.attempt_id == *attempt_id)
         };
-        if is_taken && !self.batches.values().any(is_same_attempt) {
-            return OrderedPopDecision::Taken;
+        if has_unexpired_lease && !self.batches.values().any(is_same_attempt) {
+            return OrderedPopDecision::Blocked;
         }
 
+        // Redeliver the oldest unacknowledged messages. Their redelivery count stays the same if
+        // the consumer only repeats its pop while the lease lasts, or has suspended them.
         let mut messages: Vec<(i64, u16)> = self
             .batches
             .iter()
             .flat_map(|(id, batch)| {
-                let messages = batch.messages(id.start_offset);
-                let increment = u16::from(!is_taken && !batch.skips_reconsume_increment);
+                let messages = batch.unacked_messages(id.start_offset);
+                let increment = u16::from(!has_unexpired_lease && !batch.skips_reconsume_increment);
                 messages.map(move |(bit, offset)| {
-                    (offset, batch.repeats(bit).saturating_add(increment))
+                    (
+                        offset,
+                        batch.redelivery_count(bit).saturating_add(increment),
+                    )
                 })
             })
             .collect();
         messages.sort_unstable();
         messages.truncate(MAX_BATCH);
-        OrderedPopDecision::Again(messages)
+        OrderedPopDecision::Redeliver(messages)
     }
 
     /// The messages of an ordered queue that have used up their attempts, by batch: they were
     /// redelivered `max_retries` times, and their last lease has expired.
-    pub fn exhausted(
+    pub fn exhausted_messages(
         &self,
         now: i64,
         max_retries: i32,
@@ -444,17 +468,20 @@ impl QueuePopLeases {
             })
             .filter_map(move |(id, batch)| {
                 let offsets: Vec<i64> = batch
-                    .messages(id.start_offset)
-                    .filter(|(bit, _)| i32::from(batch.repeats(*bit)) >= max_retries)
+                    .unacked_messages(id.start_offset)
+                    .filter(|(bit, _)| i32::from(batch.redelivery_count(*bit)) >= max_retries)
                     .map(|(_, offset)| offset)
                     .collect();
                 (!offsets.is_empty()).then_some((*id, offsets))
             })
     }
 
-    /// Collects the messages whose lease has expired. Stops after the batch that reaches `max_messages`
-    /// messages.
-    pub fn expired(&mut self, now: i64, max_messages: usize) -> ExpiredPopLeases {
+    /// Collects the messages whose lease has expired, by batch. Stops after the batch that brings
+    /// the total to `max_messages`.
+    ///
+    /// Ordered batches are not collected, because they are redelivered from their own queue. Their
+    /// expiry only sets [`ExpiredPopLeases::unblocks_ordered_queue`].
+    pub fn collect_expired(&mut self, now: i64, max_messages: usize) -> ExpiredPopLeases {
         let mut expired = ExpiredPopLeases::default();
         let mut message_count = 0;
         let mut expired_ordered_entries = Vec::new();
@@ -474,15 +501,15 @@ impl QueuePopLeases {
             }
 
             let messages: Vec<i64> = batch
-                .messages(id.start_offset)
+                .unacked_messages(id.start_offset)
                 .map(|(_, offset)| offset)
                 .collect();
             message_count += messages.len();
             expired.batches.push((id, messages));
         }
 
-        // An ordered batch stays in the queue to be redelivered, so its expiry is reported only
-        // once.
+        // An ordered batch stays in `batches` until it is redelivered. Remove its expiry time, so
+        // that the next call does not report it again.
         expired.unblocks_ordered_queue = !expired_ordered_entries.is_empty();
         for entry in expired_ordered_entries {
             self.batches_by_expiry.remove(&entry);
@@ -490,17 +517,19 @@ impl QueuePopLeases {
         expired
     }
 
-    /// Records that messages from the offset `lowest` on were copied to another topic. Their
-    /// offsets are not committed until the log is durable up to `end`, the end of the copies.
-    /// Otherwise a power failure could lose the copies but keep the committed offset.
-    pub fn moved(&mut self, lowest: i64, end: u64) {
-        let is_full = self.unconfirmed_revives.len() >= MAX_MOVED;
+    /// Records that messages from the offset `lowest_offset` on were copied to another topic. Their
+    /// offsets are not committed until the log is durable up to `copies_end`. Otherwise a power
+    /// failure could lose the copies but keep the committed offset.
+    pub fn record_revive(&mut self, lowest_offset: i64, copies_end: u64) {
+        let is_full = self.unconfirmed_revives.len() >= MAX_UNCONFIRMED_REVIVES;
         match self.unconfirmed_revives.back_mut() {
             Some((last_end, last_lowest)) if is_full => {
-                *last_end = end.max(*last_end);
-                *last_lowest = lowest.min(*last_lowest);
+                *last_end = copies_end.max(*last_end);
+                *last_lowest = lowest_offset.min(*last_lowest);
             }
-            _ => self.unconfirmed_revives.push_back((end, lowest)),
+            _ => self
+                .unconfirmed_revives
+                .push_back((copies_end, lowest_offset)),
         }
     }
 
@@ -513,12 +542,14 @@ impl QueuePopLeases {
         {}
     }
 
-    /// Skips messages that no consumer of the group wants.
+    /// Advances the next offset to hand out to `next`, past messages that no consumer of the group
+    /// wants. Existing leases are kept.
     pub fn advance(&mut self, next: i64) {
         self.next_pop_offset = self.next_pop_offset.max(next);
     }
 
-    /// Skips everything before this offset, because another consumer of the group has committed it.
+    /// Skips all messages before this offset and removes their leases, because another consumer of
+    /// the group has committed the offset.
     pub fn skip_to(&mut self, offset: i64) {
         let earlier_batches = self.batches.range(
             ..PopBatchId {
@@ -529,13 +560,13 @@ impl QueuePopLeases {
         let skipped_messages: Vec<(PopBatchId, u32)> = earlier_batches
             .map(|(id, batch)| {
                 let messages = batch
-                    .messages(id.start_offset)
+                    .unacked_messages(id.start_offset)
                     .filter(|(_, message_offset)| *message_offset < offset);
                 (*id, messages.fold(0, |bits, (bit, _)| bits | 1 << bit))
             })
             .collect();
         for (id, messages) in skipped_messages {
-            self.take(id, messages);
+            self.release_bits(id, messages);
         }
 
         self.unconfirmed_revives
@@ -556,19 +587,19 @@ impl QueuePopLeases {
             .iter()
             .map(|(id, batch)| {
                 let messages = batch
-                    .messages(id.start_offset)
+                    .unacked_messages(id.start_offset)
                     .filter(|(_, offset)| *offset >= end);
                 (*id, messages.fold(0, |bits, (bit, _)| bits | 1 << bit))
             })
             .collect();
         for (id, messages) in lost_messages {
-            self.take(id, messages);
+            self.release_bits(id, messages);
         }
     }
 
     /// Extends the leases that have a holder to at least `until`. Returns their holders and
     /// batches.
-    pub fn prolong_held(&mut self, until: i64) -> Vec<(PopAutoRenewConsumerId, PopBatchId)> {
+    pub fn extend_held_leases(&mut self, until: i64) -> Vec<(PopAutoRenewConsumerId, PopBatchId)> {
         let mut held = Vec::new();
         for (id, batch) in &mut self.batches {
             let Some(holder) = batch.auto_renew_consumer else {
@@ -584,7 +615,8 @@ impl QueuePopLeases {
         held
     }
 
-    /// Whether the queue was last read in order.
+    /// Whether the queue is consumed in order, judging by its first batch. False if it has no
+    /// batch.
     pub fn is_ordered(&self) -> bool {
         let first = self.batches.values().next();
         first.is_some_and(|batch| batch.ordered_pop_info.is_some())
@@ -602,7 +634,7 @@ impl QueuePopLeases {
     }
 
     /// The changes that rebuild these leases from an empty state.
-    pub fn summary(&self) -> impl Iterator<Item = PopLeaseChange> {
+    pub fn snapshot_changes(&self) -> impl Iterator<Item = PopLeaseChange> {
         let batches = self
             .batches
             .iter()
@@ -626,12 +658,14 @@ impl QueuePopLeases {
                 if batch.ordered_pop_info.is_some() {
                     // A message of an ordered queue is redelivered while its previous batch still
                     // exists, so it has to be removed from that batch.
-                    for (_, offset) in batch.messages(id.start_offset) {
-                        self.lose(offset);
+                    for (_, offset) in batch.unacked_messages(id.start_offset) {
+                        self.remove_lease(offset);
                     }
                 }
 
                 self.next_pop_offset = self.next_pop_offset.max(*next);
+
+                // A renewal replaces the batch with the same id, and therefore its expiry time.
                 if let Some(old_batch) = self.batches.insert(*id, batch.clone()) {
                     self.batches_by_expiry
                         .remove(&(old_batch.invisible_until_ms, *id));
@@ -639,12 +673,12 @@ impl QueuePopLeases {
                 self.batches_by_expiry
                     .insert((batch.invisible_until_ms, *id));
             }
-            PopLeaseChange::Released { id, messages } => self.take(*id, *messages),
+            PopLeaseChange::Released { id, messages } => self.release_bits(*id, *messages),
         }
     }
 
     /// Clears these message bits in a batch, and removes the batch when no message is left.
-    fn take(&mut self, id: PopBatchId, messages: u32) {
+    fn release_bits(&mut self, id: PopBatchId, messages: u32) {
         if let Some(batch) = self.batches.get_mut(&id) {
             batch.unacked_bits &= !messages;
             if batch.unacked_bits == 0 {
@@ -657,13 +691,13 @@ impl QueuePopLeases {
 
     /// Removes the lease on the message at this offset, for example because the message is no
     /// longer in the log.
-    pub fn lose(&mut self, offset: i64) {
+    pub fn remove_lease(&mut self, offset: i64) {
         let lease = self.batches.iter().find_map(|(id, batch)| {
-            let bit = batch.bit(id.start_offset, offset)?;
+            let bit = batch.bit_of_offset(id.start_offset, offset)?;
             Some((*id, 1 << bit))
         });
         if let Some((id, messages)) = lease {
-            self.take(id, messages);
+            self.release_bits(id, messages);
         }
     }
 }

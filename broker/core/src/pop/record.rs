@@ -93,7 +93,7 @@ impl PopLeaseRecordEncoder {
     /// Appends [`PopLeaseRecordEntry::GroupCleared`].
     pub fn push_group_cleared(&mut self, group: &str) {
         self.begin_entry(entry_type::GROUP_CLEARED);
-        self.text(group);
+        self.put_name(group);
     }
 
     /// Appends [`PopLeaseRecordEntry::Change`].
@@ -103,8 +103,8 @@ impl PopLeaseRecordEncoder {
             self.begin_entry(entry_type::SAME_NAMES);
         } else {
             self.begin_entry(entry_type::NEW_NAMES);
-            self.text(group);
-            self.text(topic);
+            self.put_name(group);
+            self.put_name(topic);
             self.last_group_topic = Some((group.into(), topic.into()));
         }
 
@@ -116,40 +116,41 @@ impl PopLeaseRecordEncoder {
                 self.body.push(kind::RESTARTED);
                 self.put(&next.to_be_bytes());
             }
-            PopLeaseChange::Leased { id, batch, next } => self.leased(*id, batch, *next),
+            PopLeaseChange::Leased { id, batch, next } => self.put_leased(*id, batch, *next),
             PopLeaseChange::Released { id, messages } => {
                 self.body.push(kind::RELEASED);
-                self.id(*id);
+                self.put_batch_id(*id);
                 self.put(&messages.to_be_bytes());
             }
         }
     }
 
-    /// Encodes the kind and the fields of [`PopLeaseChange::Leased`].
+    /// Encodes the kind and the fields of [`PopLeaseChange::Leased`], in the layout that the
+    /// [module documentation](self) gives.
     #[inline]
-    fn leased(&mut self, id: PopBatchId, batch: &LeasedPopBatch, next: i64) {
+    fn put_leased(&mut self, id: PopBatchId, batch: &LeasedPopBatch, next: i64) {
         let flags = (u8::from(batch.ordered_pop_info.is_some()) * flag::ORDERED)
             | (u8::from(batch.skips_reconsume_increment) * flag::SUSPENDED)
             | (u8::from(batch.auto_renew_consumer.is_some()) * flag::HAS_HOLDER);
         self.put(&[kind::LEASED, flags]);
-        self.id(id);
+        self.put_batch_id(id);
         self.put(&batch.invisible_until_ms.to_be_bytes());
         self.put(&batch.unacked_bits.to_be_bytes());
         self.put(&next.to_be_bytes());
 
-        self.body.push(count(batch.offset_diffs.len()));
+        self.body.push(length_byte(batch.offset_diffs.len()));
         for distance in &batch.offset_diffs {
             self.put(&distance.to_be_bytes());
         }
 
         if let Some(order) = &batch.ordered_pop_info {
-            self.body.push(count(order.reconsume_times.len()));
+            self.body.push(length_byte(order.reconsume_times.len()));
             for repeats in &order.reconsume_times {
                 self.put(&repeats.to_be_bytes());
             }
 
-            // An attempt id of more than 255 bytes is not stored. Its consumer then has to wait
-            // until the lease expires.
+            // An attempt id of more than 255 bytes is stored as empty. After a reload, its consumer
+            // therefore cannot repeat the pop, and has to wait until the lease expires.
             let attempt_id_length = u8::try_from(order.attempt_id.len()).unwrap_or(0);
             self.body.push(attempt_id_length);
             self.put(&order.attempt_id.as_bytes()[..attempt_id_length.into()]);
@@ -171,25 +172,27 @@ impl PopLeaseRecordEncoder {
         self.body.extend_from_slice(bytes);
     }
 
-    fn id(&mut self, id: PopBatchId) {
+    fn put_batch_id(&mut self, id: PopBatchId) {
         self.put(&id.start_offset.to_be_bytes());
         self.put(&id.pop_time.to_be_bytes());
     }
 
-    fn text(&mut self, text: &str) {
-        // Names of topics and groups are far shorter than 64 KiB.
+    fn put_name(&mut self, text: &str) {
+        // The fallback is never used, because names of topics and groups are far shorter than 64
+        // KiB.
         let length = u16::try_from(text.len()).unwrap_or(0);
         self.put(&length.to_be_bytes());
         self.put(&text.as_bytes()[..length.into()]);
     }
 }
 
-fn count(entries: usize) -> u8 {
+fn length_byte(entries: usize) -> u8 {
     debug_assert!(entries <= MAX_BATCH);
     entries as u8
 }
 
-/// Calls `visit` with the entries of a record, in their order.
+/// Calls `visit` with the entries of a record, in their order. The [module documentation](self)
+/// gives the layout.
 ///
 /// # Errors
 ///
@@ -203,6 +206,7 @@ pub fn read<'a>(
         return Err(MalformedPopLeaseRecord);
     }
 
+    // A change with `SAME_NAMES` reuses the group and the topic of the previous change.
     let mut group = "";
     let mut topic = "";
     while !fields.0.is_empty() {
@@ -227,9 +231,9 @@ pub fn read<'a>(
             kind::RESTARTED => PopLeaseChange::Restarted {
                 next: fields.long()?,
             },
-            kind::LEASED => fields.leased()?,
+            kind::LEASED => fields.leased_change()?,
             kind::RELEASED => PopLeaseChange::Released {
-                id: fields.id()?,
+                id: fields.batch_id()?,
                 messages: u32::from_be_bytes(fields.array()?),
             },
             _ => return Err(MalformedPopLeaseRecord),
@@ -276,13 +280,14 @@ impl<'a> PopLeaseRecordReader<'a> {
         self.text(length.into())
     }
 
-    fn id(&mut self) -> Result<PopBatchId, MalformedPopLeaseRecord> {
+    fn batch_id(&mut self) -> Result<PopBatchId, MalformedPopLeaseRecord> {
         Ok(PopBatchId {
             start_offset: self.long()?,
             pop_time: self.long()?,
         })
     }
 
+    /// Reads a count byte, followed by that many entries.
     fn list<T>(
         &mut self,
         mut entry: impl FnMut(&mut Self) -> Result<T, MalformedPopLeaseRecord>,
@@ -294,9 +299,11 @@ impl<'a> PopLeaseRecordReader<'a> {
         (0..count).map(|_| entry(self)).collect()
     }
 
-    fn leased(&mut self) -> Result<PopLeaseChange, MalformedPopLeaseRecord> {
+    /// Reads the fields of [`PopLeaseChange::Leased`] that follow the kind byte. The flags say
+    /// which of the optional fields are present.
+    fn leased_change(&mut self) -> Result<PopLeaseChange, MalformedPopLeaseRecord> {
         let flags = self.byte()?;
-        let id = self.id()?;
+        let id = self.batch_id()?;
         let invisible_until_ms = self.long()?;
         let unacked_bits = u32::from_be_bytes(self.array()?);
         let next = self.long()?;
@@ -313,6 +320,7 @@ impl<'a> PopLeaseRecordReader<'a> {
         } else {
             None
         };
+
         let holder = if flags & flag::HAS_HOLDER != 0 {
             let holder = NonZeroU64::new(u64::from_be_bytes(self.array()?));
             Some(PopAutoRenewConsumerId(
@@ -322,10 +330,12 @@ impl<'a> PopLeaseRecordReader<'a> {
             None
         };
 
-        // Adding a distance to an offset near `i64::MAX` would overflow.
+        // Reject values that the encoder never writes. The start offset is limited, because adding
+        // a distance to an offset near `i64::MAX` would overflow.
         let is_offset_valid = (0..=i64::MAX / 2).contains(&id.start_offset);
         let has_unknown_flags = flags & !flag::ALL != 0;
-        if !is_offset_valid || unacked_bits == 0 || has_unknown_flags {
+        let is_empty_batch = unacked_bits == 0;
+        if !is_offset_valid || is_empty_batch || has_unknown_flags {
             return Err(MalformedPopLeaseRecord);
         }
 

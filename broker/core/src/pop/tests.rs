@@ -40,7 +40,7 @@ fn committable_offset_is_the_first_unacknowledged_message() {
         (
             queue.next_pop_offset(),
             queue.committable_offset(),
-            queue.messages()
+            queue.message_count()
         ),
         (20, 10, 5)
     );
@@ -73,17 +73,20 @@ fn committable_offset_is_the_first_unacknowledged_message() {
 fn a_retried_message_holds_back_the_offset_until_its_copy_is_durable() {
     let mut queue = QueuePopLeases::new(0);
     let id = leased(&mut queue, &[0, 1], 2, 0);
-    assert_eq!(queue.expired(INVISIBLE - 1, 9), ExpiredPopLeases::default());
-    let expired = queue.expired(INVISIBLE, 9);
+    assert_eq!(
+        queue.collect_expired(INVISIBLE - 1, 9),
+        ExpiredPopLeases::default()
+    );
+    let expired = queue.collect_expired(INVISIBLE, 9);
     assert_eq!(expired.batches, [(id, vec![0, 1])]);
     queue.apply(&PopLeaseChange::Released { id, messages: 3 });
-    queue.moved(0, 700);
+    queue.record_revive(0, 700);
     queue.mark_durable(699);
     assert_eq!((queue.committable_offset(), queue.is_idle()), (0, false));
     queue.mark_durable(700);
     assert_eq!((queue.committable_offset(), queue.is_idle()), (2, true));
     for end in 0..100 {
-        queue.moved(end, end as u64);
+        queue.record_revive(end, end as u64);
     }
     assert!(queue.committable_offset() == 0 && queue != QueuePopLeases::new(2));
     queue.mark_durable(99);
@@ -96,13 +99,13 @@ fn leases_end_for_messages_consumed_by_others_or_lost_from_the_log() {
     let first = leased(&mut queue, &[0, 1, 2, 3], 4, 0);
     leased(&mut queue, &[4, 5], 6, 0);
     queue.skip_to(2);
-    assert_eq!((queue.committable_offset(), queue.messages()), (2, 4));
+    assert_eq!((queue.committable_offset(), queue.message_count()), (2, 4));
     assert!(release(&mut queue, first, 3));
     queue.skip_to(9);
     assert_eq!(queue, QueuePopLeases::new(9));
     leased(&mut queue, &[9, 10], 11, 0);
     queue.truncate(10);
-    assert_eq!((queue.next_pop_offset(), queue.messages()), (10, 1));
+    assert_eq!((queue.next_pop_offset(), queue.message_count()), (10, 1));
 }
 
 #[test]
@@ -118,12 +121,15 @@ fn an_ordered_queue_is_blocked_until_its_leases_are_acknowledged_or_expire() {
     let change = queue.lease(&[0, 1, 2], 3, (0, INVISIBLE), order("a", &[]));
     queue.apply(&change.unwrap());
 
-    assert_eq!(queue.next_ordered("b", 1), OrderedPopDecision::Taken);
-    assert_eq!(queue.next_ordered("", 1), OrderedPopDecision::Taken);
+    assert_eq!(queue.next_ordered("b", 1), OrderedPopDecision::Blocked);
+    assert_eq!(queue.next_ordered("", 1), OrderedPopDecision::Blocked);
 
     // The consumer did not get the response.
     let again = vec![(0, 0), (1, 0), (2, 0)];
-    assert_eq!(queue.next_ordered("a", 1), OrderedPopDecision::Again(again));
+    assert_eq!(
+        queue.next_ordered("a", 1),
+        OrderedPopDecision::Redeliver(again)
+    );
     let change = queue.lease(&[0, 1, 2], 3, (1, INVISIBLE), order("a", &[0, 0, 0]));
     queue.apply(&change.unwrap());
     let old = PopBatchId {
@@ -140,20 +146,20 @@ fn an_ordered_queue_is_blocked_until_its_leases_are_acknowledged_or_expire() {
     // The lease of the first message is extended, so the queue stays blocked.
     let (_, changes) = queue.extend(new, 0, (2, 3 * INVISIBLE)).unwrap();
     changes.iter().for_each(|change| queue.apply(change));
-    let expired = queue.expired(INVISIBLE, 9);
+    let expired = queue.collect_expired(INVISIBLE, 9);
     assert!(expired.unblocks_ordered_queue && expired.batches.is_empty());
     assert_eq!(
         queue.next_ordered("b", INVISIBLE),
-        OrderedPopDecision::Taken
+        OrderedPopDecision::Blocked
     );
     assert_eq!(
         queue.next_ordered("b", 3 * INVISIBLE),
-        OrderedPopDecision::Again(vec![(0, 1), (2, 1)])
+        OrderedPopDecision::Redeliver(vec![(0, 1), (2, 1)])
     );
 
     // The group is no longer ordered.
     queue.forget_order();
-    assert_eq!(queue.expired(3 * INVISIBLE, 9).batches.len(), 2);
+    assert_eq!(queue.collect_expired(3 * INVISIBLE, 9).batches.len(), 2);
 }
 
 #[test]
@@ -250,7 +256,10 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
                 queue.apply(&change);
             }
         });
-        let _ = (queue.committable_offset(), queue.expired(i64::MAX, 99));
+        let _ = (
+            queue.committable_offset(),
+            queue.collect_expired(i64::MAX, 99),
+        );
     }
 }
 
@@ -297,7 +306,7 @@ fn auto_renew_consumers_are_restored_from_a_summary_and_claim_their_batches_once
         queue.apply(&queue.renew(id, 2_000, Some(holder(number))).unwrap());
     }
     let mut writer = PopLeaseRecordEncoder::default();
-    for change in queue.summary() {
+    for change in queue.snapshot_changes() {
         writer.push("G", "T", TOPIC, &change);
     }
     let mut reading = PopLeaseTableLoader::default();
@@ -308,7 +317,7 @@ fn auto_renew_consumers_are_restored_from_a_summary_and_claim_their_batches_once
     assert!(table.replace(reading, table.invalidate(), 9_000));
     let topic_leases = table.find("G", "T").unwrap();
     let mut queue = topic_leases.lock().unwrap().queues[&TOPIC].clone();
-    assert_eq!(queue.expired(8_999, 9).batches, [(ids[1], vec![1])]);
+    assert_eq!(queue.collect_expired(8_999, 9).batches, [(ids[1], vec![1])]);
     table.forget_unclaimed(8_999);
     let claim = |number| table.claim(holder(number)).pop().map(|held| held.batch);
     assert_eq!((claim(u64::MAX), claim(u64::MAX)), (Some(ids[0]), None));
@@ -323,7 +332,10 @@ fn a_million_messages_on_lease_need_little_memory() {
         let offsets: Vec<i64> = (batch * 32..(batch + 1) * 32).collect();
         leased(&mut queue, &offsets, (batch + 1) * 32, batch);
     }
-    assert_eq!((queue.messages(), queue.batches()), (1_000_000, 31_250));
+    assert_eq!(
+        (queue.message_count(), queue.batch_count()),
+        (1_000_000, 31_250)
+    );
     // Each batch is in two ordered maps, whose nodes are at least half full.
     let entry = size_of::<(PopBatchId, LeasedPopBatch)>() + size_of::<(i64, PopBatchId)>();
     assert!(entry <= 88, "{entry} bytes");
@@ -507,7 +519,11 @@ impl LeaseSimulation {
         for id in [TOPIC, RETRY] {
             let content = self.content(id);
             let most = 1 + self.below(50);
-            let expired = self.queues.get_mut(&id).unwrap().expired(self.now, most);
+            let expired = self
+                .queues
+                .get_mut(&id)
+                .unwrap()
+                .collect_expired(self.now, most);
             for (batch, offsets) in expired.batches {
                 // Append the retry copies before the release: if a crash loses the release, the
                 // messages are still leased.
@@ -525,7 +541,10 @@ impl LeaseSimulation {
                     .collect();
                 self.change(id, &released);
                 let end = self.log.len() as u64;
-                self.queues.get_mut(&id).unwrap().moved(offsets[0], end);
+                self.queues
+                    .get_mut(&id)
+                    .unwrap()
+                    .record_revive(offsets[0], end);
             }
         }
     }
@@ -534,7 +553,7 @@ impl LeaseSimulation {
     fn summarize(&mut self) {
         let begin = self.log.len();
         for id in [TOPIC, RETRY] {
-            let summary: Vec<PopLeaseChange> = self.queues[&id].summary().collect();
+            let summary: Vec<PopLeaseChange> = self.queues[&id].snapshot_changes().collect();
             self.change(id, &summary);
         }
         self.safe = self.log.len();
@@ -586,7 +605,7 @@ impl LeaseSimulation {
             queue.skip_to(committed);
             queue.truncate(end);
             if !loses {
-                assert_eq!(queue.messages(), before[&id].messages(), "{id:?}");
+                assert_eq!(queue.message_count(), before[&id].message_count(), "{id:?}");
                 assert_eq!(queue.next_expiry(), before[&id].next_expiry(), "{id:?}");
             }
 
@@ -604,7 +623,7 @@ impl LeaseSimulation {
                 self.simple.insert((id, offset), ModelLeaseState::Done);
             }
 
-            for change in queue.summary() {
+            for change in queue.snapshot_changes() {
                 let PopLeaseChange::Leased {
                     id: batch,
                     batch: messages,
@@ -613,7 +632,7 @@ impl LeaseSimulation {
                 else {
                     continue;
                 };
-                for (_, offset) in messages.messages(batch.start_offset) {
+                for (_, offset) in messages.unacked_messages(batch.start_offset) {
                     let place = (id, offset);
                     self.simple
                         .insert(place, ModelLeaseState::Leased(messages.invisible_until_ms));

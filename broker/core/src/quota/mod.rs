@@ -19,8 +19,8 @@ use self::rate::QuotaRateLimiter;
 /// after 3 s by default.
 pub const MAX_DELAY: Duration = Duration::from_secs(2);
 
-/// The limit of waiting polls for a quota that does not set one. It is needed because polls that
-/// wait for a quota use memory.
+/// The limit of waiting polls for a quota that does not set one. Every quota needs such a limit,
+/// because each poll that waits for the quota uses memory.
 const MAX_WAITING_POLLS: u64 = 100_000;
 
 const SEND_RATES: [QuotaKind; 2] = [QuotaKind::MessagesIn, QuotaKind::BytesIn];
@@ -153,9 +153,15 @@ impl QuotaLimiter {
         rate.is_none_or(|rate| rate.is_prepaid(units))
     }
 
-    /// Counts messages or bytes, if their rate is limited.
+    /// If the rate `kind` is limited, calls `charge` with its limiter and adds the messages or
+    /// bytes to its usage.
     #[inline]
-    fn count(&self, kind: QuotaKind, units: u64, charge: impl FnOnce(&QuotaRateLimiter, u64)) {
+    fn record_usage(
+        &self,
+        kind: QuotaKind,
+        units: u64,
+        charge: impl FnOnce(&QuotaRateLimiter, u64),
+    ) {
         if let Some(rate) = &self.rate_limiters[kind as usize] {
             charge(rate, units);
             self.counters(kind)
@@ -164,6 +170,7 @@ impl QuotaLimiter {
         }
     }
 
+    /// Counts a refused request, and returns the error for it.
     #[cold]
     fn refuse(&self, kind: QuotaKind) -> QuotaExceeded {
         self.counters(kind)
@@ -177,7 +184,7 @@ impl QuotaLimiter {
         }
     }
 
-    fn take_slot(&self, kind: QuotaKind, limit: u64) -> Result<QuotaPermit, QuotaExceeded> {
+    fn take_permit(&self, kind: QuotaKind, limit: u64) -> Result<QuotaPermit, QuotaExceeded> {
         let increment = |count| (count < limit).then_some(count + 1);
         let usage = &self.counters(kind).usage;
         match usage.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment) {
@@ -250,7 +257,7 @@ impl<'a> RequestQuotaLimiters<'a> {
     }
 
     #[inline]
-    fn each(self, mut visit: impl FnMut(&'a QuotaLimiter)) {
+    fn for_each_limiter(self, mut visit: impl FnMut(&'a QuotaLimiter)) {
         if let Some(user) = self.user {
             visit(user);
         }
@@ -282,6 +289,8 @@ impl<'a> RequestQuotaLimiters<'a> {
             return Ok(());
         }
 
+        // A limiter keeps its counters when its quota changes, so they identify the permits that it
+        // has issued.
         let mut permits = connection_permits.0.lock();
         let previous_count = permits.len();
         for (limiter, limit) in limits.into_iter().flatten() {
@@ -289,7 +298,7 @@ impl<'a> RequestQuotaLimiters<'a> {
                 |permit: &QuotaPermit| Arc::ptr_eq(&permit.counters, &limiter.counters);
             if !permits.iter().any(is_from_limiter) {
                 let permit = limiter
-                    .take_slot(QuotaKind::Connections, limit.get())
+                    .take_permit(QuotaKind::Connections, limit.get())
                     .inspect_err(|_| permits.truncate(previous_count))?;
                 permits.push(permit);
             }
@@ -310,25 +319,26 @@ impl<'a> RequestQuotaLimiters<'a> {
         max_delay: Duration,
         now: impl FnOnce() -> Duration,
     ) -> Result<Duration, QuotaExceeded> {
-        // Fast path: prepaid units cover the request, so the clock is not read.
+        // Fast path: if units that were taken from the rate limiters in advance cover the request,
+        // deduct them without reading the clock. A send request has no group quota to check.
         let is_prepaid = |limiter: &QuotaLimiter| {
             limiter.is_prepaid(QuotaKind::MessagesIn, messages)
                 && limiter.is_prepaid(QuotaKind::BytesIn, bytes)
         };
         if self.user.is_none_or(is_prepaid) && self.topic.is_none_or(is_prepaid) {
-            self.each(|limiter| {
-                limiter.count(
+            self.for_each_limiter(|limiter| {
+                limiter.record_usage(
                     QuotaKind::MessagesIn,
                     messages,
                     QuotaRateLimiter::use_prepaid,
                 );
-                limiter.count(QuotaKind::BytesIn, bytes, QuotaRateLimiter::use_prepaid);
+                limiter.record_usage(QuotaKind::BytesIn, bytes, QuotaRateLimiter::use_prepaid);
             });
             return Ok(Duration::ZERO);
         }
 
         let now_ns = nanoseconds(now());
-        let delay = self.delay(SEND_RATES, max_delay, now_ns)?;
+        let delay = self.delay_or_refuse(SEND_RATES, max_delay, now_ns)?;
         self.charge(SEND_RATES, [messages, bytes], now_ns);
         Ok(delay)
     }
@@ -340,7 +350,7 @@ impl<'a> RequestQuotaLimiters<'a> {
         let mut cause = longest.map(|(limiter, kind, _)| (limiter, kind));
 
         // If no limit causes a delay at the moment, blame the first one that is set.
-        self.each(|limiter| {
+        self.for_each_limiter(|limiter| {
             let mut kinds = SEND_RATES.into_iter();
             let limited_kind = kinds.find(|kind| limiter.quota.get(*kind).is_some());
             cause = cause.or(limited_kind.map(|kind| (limiter, kind)));
@@ -355,7 +365,7 @@ impl<'a> RequestQuotaLimiters<'a> {
     ///
     /// Fails if the wait would be longer than `max_delay`.
     pub fn admit_poll(self, max_delay: Duration, now: Duration) -> Result<Duration, QuotaExceeded> {
-        self.delay(POLL_RATES, max_delay, nanoseconds(now))
+        self.delay_or_refuse(POLL_RATES, max_delay, nanoseconds(now))
     }
 
     /// Whether a pull or pop may read at once.
@@ -373,7 +383,7 @@ impl<'a> RequestQuotaLimiters<'a> {
     /// The lowest limit of this kind; `usize::MAX` without any.
     pub fn limit(self, kind: QuotaKind) -> usize {
         let mut lowest = u64::MAX;
-        self.each(|limiter| {
+        self.for_each_limiter(|limiter| {
             lowest = lowest.min(limiter.quota.get(kind).map_or(u64::MAX, u64::from))
         });
         usize::try_from(lowest).unwrap_or(usize::MAX)
@@ -384,7 +394,7 @@ impl<'a> RequestQuotaLimiters<'a> {
         let take = |limiter: &QuotaLimiter| {
             let limit = limiter.quota.get(QuotaKind::WaitingPolls);
             let limit = limit.map_or(MAX_WAITING_POLLS, u64::from);
-            limiter.take_slot(QuotaKind::WaitingPolls, limit)
+            limiter.take_permit(QuotaKind::WaitingPolls, limit)
         };
         let user = self.user.map(take).transpose()?;
         let topic = self.topic.map(take).transpose()?;
@@ -396,9 +406,9 @@ impl<'a> RequestQuotaLimiters<'a> {
 
     #[inline]
     fn charge(self, kinds: [QuotaKind; 2], units: [u64; 2], now_ns: u64) {
-        self.each(|limiter| {
+        self.for_each_limiter(|limiter| {
             for (kind, units) in kinds.into_iter().zip(units) {
-                limiter.count(kind, units, |rate, units| rate.charge(units, now_ns));
+                limiter.record_usage(kind, units, |rate, units| rate.charge(units, now_ns));
             }
         });
     }
@@ -411,7 +421,7 @@ impl<'a> RequestQuotaLimiters<'a> {
         now_ns: u64,
     ) -> Option<(&'a QuotaLimiter, QuotaKind, u64)> {
         let mut longest = None;
-        self.each(|limiter| {
+        self.for_each_limiter(|limiter| {
             for kind in kinds {
                 let rate = limiter.rate_limiters[kind as usize].as_ref();
                 let delay_ns = rate.map_or(0, |rate| rate.delay_ns(now_ns));
@@ -423,8 +433,10 @@ impl<'a> RequestQuotaLimiters<'a> {
         longest
     }
 
+    /// Returns how long a request has to wait for these rates, or refuses it if that is longer
+    /// than `max_delay`. Either outcome is counted for the limit with the longest delay.
     #[inline]
-    fn delay(
+    fn delay_or_refuse(
         self,
         kinds: [QuotaKind; 2],
         max_delay: Duration,

@@ -24,7 +24,8 @@ const ADVANCE_NS: u64 = SECOND_NS / 100;
 /// `governor` needs a whole number of nanoseconds per cell. With at most this many cells per
 /// second, rounding loses less than 1 %. At higher rates, a cell stands for several bytes.
 const MAX_CELLS_PER_SECOND: u64 = 10_000_000;
-/// The maximum number of cells that can be owed. They are worth at least 7 minutes.
+/// The size of `governor`'s bucket, and so the maximum number of cells that can be owed. Refilling
+/// them takes at least 7 minutes.
 const CAPACITY: NonZeroU32 = NonZeroU32::MAX;
 
 thread_local! {
@@ -46,8 +47,8 @@ impl governor::clock::Clock for RateLimiterClock {
 /// The limiter of one rate. All times are nanoseconds of the monotonic clock.
 pub(super) struct QuotaRateLimiter {
     limiter: RateLimiter<NotKeyed, InMemoryState, RateLimiterClock, StateInformationMiddleware>,
-    units_per_token: u64,
-    token_interval_ns: u64,
+    units_per_cell: u64,
+    cell_interval_ns: u64,
     /// When the next request may pass.
     next_allowed_at_ns: AtomicU64,
     /// Units that have been taken from the bucket but not yet used by a request. The value is
@@ -67,8 +68,8 @@ impl QuotaRateLimiter {
         let state = InMemoryState::default();
         Self {
             limiter: RateLimiter::new(quota.allow_burst(CAPACITY), state, RateLimiterClock),
-            units_per_token: units_per_cell,
-            token_interval_ns: cell_ns,
+            units_per_cell,
+            cell_interval_ns: cell_ns,
             next_allowed_at_ns: AtomicU64::new(0),
             prepaid_units: AtomicI64::new(0),
         }
@@ -96,23 +97,26 @@ impl QuotaRateLimiter {
 
     /// Charges messages or bytes: first to the prepaid amount, and the rest to the bucket.
     pub(super) fn charge(&self, units: u64, now_ns: u64) {
+        // If the prepaid amount becomes negative, reset it to 0 and take the shortfall from the
+        // bucket.
         self.use_prepaid(units);
-        let unpaid = self.prepaid_units.fetch_max(0, Ordering::Relaxed).min(0);
-        let cells = unpaid.unsigned_abs().div_ceil(self.units_per_token);
+        let shortfall = self.prepaid_units.fetch_max(0, Ordering::Relaxed).min(0);
+        let cells = shortfall.unsigned_abs().div_ceil(self.units_per_cell);
         let Some(owed_ns) = self.debit(cells, now_ns) else {
             return;
         };
 
-        // A debt beyond the burst delays later requests. If there is room instead, prepay some
+        // `owed_ns` is the time until the bucket is full again. The part that exceeds the allowed
+        // burst delays later requests. If instead the burst has room for an advance, prepay some
         // units.
         if owed_ns > BURST_NS {
             let ready_at_ns = now_ns + owed_ns - BURST_NS;
             self.next_allowed_at_ns
                 .fetch_max(ready_at_ns, Ordering::Relaxed);
         } else if owed_ns + ADVANCE_NS <= BURST_NS {
-            let advance_cells = ADVANCE_NS / self.token_interval_ns;
+            let advance_cells = ADVANCE_NS / self.cell_interval_ns;
             self.debit(advance_cells, now_ns);
-            let advance_units = (advance_cells * self.units_per_token).cast_signed();
+            let advance_units = (advance_cells * self.units_per_cell).cast_signed();
             self.prepaid_units
                 .fetch_add(advance_units, Ordering::Relaxed);
         }
@@ -127,6 +131,6 @@ impl QuotaRateLimiter {
             Ok(Ok(account)) => account.remaining_burst_capacity(),
             _ => 0,
         };
-        Some(u64::from(CAPACITY.get() - remaining_cells) * self.token_interval_ns)
+        Some(u64::from(CAPACITY.get() - remaining_cells) * self.cell_interval_ns)
     }
 }

@@ -29,16 +29,16 @@ impl ActingMasterState {
         self.inner.lock().is_acting
     }
 
-    /// Starts acting for the master. `master_returned` is an earlier result of
-    /// [`Self::master_returned`]. Returns false, and does not start, if a master has returned since
-    /// then.
-    pub fn begin(&self, master_returned: Option<Duration>) -> bool {
+    /// Starts acting for the master, and returns true, unless a master has returned since the
+    /// caller read `seen_return_time` from [`Self::seen_return_time`].
+    pub fn begin(&self, seen_return_time: Option<Duration>) -> bool {
         let mut state = self.inner.lock();
-        state.is_acting = state.master_returned_at == master_returned;
+        state.is_acting = state.master_returned_at == seen_return_time;
         state.is_acting
     }
 
-    /// Notes that this slave does not act any more. Call this when its progress is final.
+    /// Notes that this slave no longer acts for its master. Call this only when its delivery
+    /// progress has stopped changing, because a returning master then takes that progress over.
     pub fn end(&self) {
         self.inner.lock().is_acting = false;
         self.changed.notify_all();

@@ -7,8 +7,8 @@ use controller::member::ReplicaStateMachine;
 use remoting::InvokeError;
 use runtime::sync::{Mutex, MutexGuard};
 
-/// Whether a send in controller mode waits for all in-sync slaves. Upstream ignores `brokerRole`
-/// there.
+/// Whether a send in controller mode waits for all in-sync slaves. Unlike upstream, which ignores
+/// `brokerRole` in that mode, `SYNC_MASTER` also enables the wait.
 pub fn is_synchronous(config: &BrokerConfig) -> bool {
     config.broker_role == BrokerRole::SyncMaster
         || config.all_ack_in_sync_state_set

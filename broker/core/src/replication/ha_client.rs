@@ -76,9 +76,11 @@ impl SharedHaClientStatus {
             ha_client.has_heard_master = false;
             ha_client.failure_count += 1;
             ha_client.bytes_per_second = 0;
-            // The next connection compares the logs again. Until then a refused log stays refused.
-            ha_client.is_master_log_unrelated =
-                ha_client.is_master_log_unrelated.filter(|refused| *refused);
+            // The next connection compares the logs again, so forget that they were related. If
+            // they were unrelated, keep reporting that until the next comparison.
+            ha_client.is_master_log_unrelated = ha_client
+                .is_master_log_unrelated
+                .filter(|is_unrelated| *is_unrelated);
             ha_client.disconnect_reason = Some(reason);
         });
     }

@@ -61,6 +61,7 @@ pub fn evaluate(acked: &mut [u64], end: u64, policy: &InSyncReplicaPolicy) -> In
         .take_while(|acked| end.saturating_sub(**acked) <= policy.max_gap_bytes)
         .count();
 
+    // The policy's numbers include the master, so one slave fewer is required.
     let mut required_slaves = policy.in_sync_replicas - 1;
     if policy.auto_in_sync_replicas {
         required_slaves = required_slaves
@@ -71,6 +72,8 @@ pub fn evaluate(acked: &mut [u64], end: u64, policy: &InSyncReplicaPolicy) -> In
         required_slaves = in_sync_slaves.max(policy.min_in_sync_replicas - 1);
     }
 
+    // `acked` is in descending order, so the position of the last required slave is one that all
+    // required slaves have reached.
     InSyncReplicaStatus {
         in_sync_slaves,
         replicated_offset: acked.get(required_slaves - 1).copied(),
@@ -112,12 +115,12 @@ impl SlaveReplica {
 }
 
 /// Maximum number of slaves whose addresses are recorded. A group has only a few.
-const MAX_CALLERS: usize = 64;
+const MAX_SLAVE_ADDRESSES: usize = 64;
 /// How long a disconnected slave is expected to return, unless `totalReplicas` sets the number of
 /// replicas.
-const SLAVE_MEMORY: Duration = Duration::from_secs(3600);
+const SLAVE_RETURN_PERIOD: Duration = Duration::from_secs(3600);
 /// The value of [`SlaveReplicaSet::in_sync_replicated_offset`] while too few slaves are in sync.
-const NONE: i64 = -1;
+const NOT_REPLICATED: i64 = -1;
 
 /// All connected slaves.
 pub struct SlaveReplicaSet {
@@ -131,7 +134,7 @@ pub struct SlaveReplicaSet {
     /// there is no lease.
     master_lease_until_ms: AtomicU64,
     has_enough_in_sync: AtomicBool,
-    /// The position that enough of the current slaves have reported, or [`NONE`]. Unlike
+    /// The position that enough of the current slaves have reported, or [`NOT_REPLICATED`]. Unlike
     /// [`Self::max_replicated_offset`], it can decrease.
     in_sync_replicated_offset: AtomicI64,
     /// The broker-facing address of each slave that has asked this broker whether it is its master,
@@ -149,7 +152,7 @@ impl SlaveReplicaSet {
             max_replicated_offset: AtomicU64::new(0),
             master_lease_until_ms: AtomicU64::new(0),
             has_enough_in_sync: AtomicBool::new(true),
-            in_sync_replicated_offset: AtomicI64::new(NONE),
+            in_sync_replicated_offset: AtomicI64::new(NOT_REPLICATED),
             internal_by_external_address: Mutex::default(),
         }
     }
@@ -172,9 +175,9 @@ impl SlaveReplicaSet {
     /// Records the addresses of a slave that has contacted this broker. Name servers know only its
     /// client-facing address.
     pub fn record_slave_address(&self, for_clients: &str, for_brokers: &str) {
-        let mut callers = self.internal_by_external_address.lock();
-        if callers.len() < MAX_CALLERS || callers.contains_key(for_clients) {
-            callers.insert(for_clients.to_owned(), for_brokers.to_owned());
+        let mut addresses = self.internal_by_external_address.lock();
+        if addresses.len() < MAX_SLAVE_ADDRESSES || addresses.contains_key(for_clients) {
+            addresses.insert(for_clients.to_owned(), for_brokers.to_owned());
         }
     }
 
@@ -206,7 +209,7 @@ impl SlaveReplicaSet {
     pub fn recent_slave_count(&self) -> usize {
         let hosts = BTreeSet::from_iter(self.slaves().iter().map(|slave| slave.peer.ip())).len();
         let (hosts_before_loss, lost_at) = *self.host_count_before_loss.lock();
-        if self.clock.monotonic() < lost_at + SLAVE_MEMORY {
+        if self.clock.monotonic() < lost_at + SLAVE_RETURN_PERIOD {
             hosts.max(hosts_before_loss)
         } else {
             hosts
@@ -230,7 +233,7 @@ impl SlaveReplicaSet {
 
         let current_offset = status
             .replicated_offset
-            .map_or(NONE, |p| i64::try_from(p).unwrap_or(i64::MAX));
+            .map_or(NOT_REPLICATED, |p| i64::try_from(p).unwrap_or(i64::MAX));
         self.in_sync_replicated_offset
             .store(current_offset, Ordering::Release);
 
@@ -244,8 +247,9 @@ impl SlaveReplicaSet {
         }
     }
 
-    /// Position up to which enough slaves have the log. Everything before it stays acknowledged,
-    /// whatever happens to the slaves. A master with a lease needs no slave, so it has no limit.
+    /// The position up to which enough slaves have the log. It does not decrease when slaves
+    /// disconnect. Returns `u64::MAX` while this master holds a lease, because it then acknowledges
+    /// messages without waiting for a slave.
     pub fn replicated_position(&self) -> u64 {
         let lease_until_ms = self.master_lease_until_ms.load(Ordering::Acquire);
         if lease_until_ms > 0 && self.clock.monotonic() < Duration::from_millis(lease_until_ms) {
@@ -261,7 +265,7 @@ impl SlaveReplicaSet {
         self.available(end, max_gap)
     }
 
-    /// Whether enough slaves are connected and in sync.
+    /// Whether the required number of slaves is connected and at most `max_gap` bytes behind `end`.
     pub fn available(&self, end: u64, max_gap: u64) -> bool {
         let current = self.in_sync_replicated_offset.load(Ordering::Acquire);
         u64::try_from(current).is_ok_and(|reached| end.saturating_sub(reached) <= max_gap)

@@ -43,10 +43,13 @@ impl StateLog {
         end_consumption: impl FnOnce(),
     ) -> Result<(), PutError> {
         let metadata = self.metadata.get().ok_or(PutError::NotLeader)?;
-        // Only loaded queues can be blocked. A queue that cannot be loaded accepts no messages
-        // anyway.
+        // Load the topic's queues, because `set_topic_blocked` below affects only loaded queues. An
+        // error is ignored: a queue that cannot be loaded accepts no messages anyway.
         let _ = self.store.load_queues([topic]);
 
+        // Remove the topic from the table, so that requests no longer find it. Until the deletion
+        // is in the log, snapshots must still include the topic, so keep its configuration for
+        // them.
         let mut inner = self.inner.lock();
         self.prepare_deletion(&mut inner)?;
         let config = metadata.topics.table().get(topic).map(|t| t.config.clone());
@@ -57,18 +60,20 @@ impl StateLog {
         end_consumption();
 
         let mut inner = self.inner.lock();
-        // No message of the old topic may follow the record.
+        // Block the queues first, so that no message of the old topic follows the deletion's
+        // record. If the record cannot be appended, its position is `None` and the next snapshot
+        // has to log the deletion.
         self.store.set_topic_blocked(topic, true);
         let row = StateLogRow::TopicDeleted {
             topic: topic.to_owned(),
             position: None,
         };
-        let position = self.write_or_defer(&mut inner, row);
+        let record_position = self.write_or_defer(&mut inner, row);
         inner
             .topic_deletions_to_append
             .retain(|t| t.topic_name != topic);
 
-        if position.is_none() && !self.is_writer() {
+        if record_position.is_none() && !self.is_writer() {
             // This broker has lost the master role or its lease meanwhile, so no snapshot will
             // record the deletion.
             self.unblock(topic);
@@ -78,16 +83,19 @@ impl StateLog {
 
         if metadata.topics.table().get(topic).is_some() {
             // This broker has lost and regained the master role meanwhile, which has restored the
-            // topic.
+            // topic from the log. Remove the topic again.
             let deletion = BTreeMap::from([(topic.to_owned(), None)]);
             metadata.topics.apply_logged(deletion);
         }
 
+        // Forget the topic's offsets and request modes now, and its queues once the deletion is
+        // durable. A deferred deletion has no record yet, so it takes effect at the current end of
+        // the log.
         let end = self.store.appended_offset();
         let deletion = PendingTopicDeletion {
             topic: topic.to_owned(),
-            deletion_phy_offset: position.unwrap_or(end),
-            record_end_phy_offset: position.map(|_| end),
+            deletion_phy_offset: record_position.unwrap_or(end),
+            record_end_phy_offset: record_position.map(|_| end),
         };
         self.forget_topic(topic, deletion.deletion_phy_offset);
         inner.metadata_end_phy_offset = Some(end);
@@ -105,6 +113,9 @@ impl StateLog {
         let mut inner = self.inner.lock();
         self.prepare_deletion(&mut inner)?;
         metadata.groups.delete(group, deletes_offsets)?;
+
+        // `write_rows` appends the pending changes of groups, even without further rows. If it
+        // fails, the next snapshot logs the deletion.
         inner.needs_snapshot |= self.write_rows(&mut inner, Vec::new()).is_err();
         self.forget_group(group, deletes_offsets);
         Ok(())
@@ -127,13 +138,15 @@ impl StateLog {
         self.finish_deletions(&mut self.inner.lock())
     }
 
+    /// Removes the queues of each pending deletion whose record is flushed and confirmed. The other
+    /// deletions stay pending, as do those that fail. Returns the last error.
     pub(super) fn finish_deletions(&self, inner: &mut StateLogInner) -> Result<(), StoreError> {
-        // Wait for the flush: after a power failure, only the deletion's record tells a former
-        // master that the queues are gone.
+        // A deletion must be flushed as well as confirmed: after a power failure, only its record
+        // tells a former master that the queues are gone.
         let durable_position = self.store.flushed_offset().min(self.store.confirm_offset());
 
-        // The role is checked after the watermarks were read, because the next master may confirm
-        // other records at these positions.
+        // Check the role after reading the watermarks. If this broker were no longer the writer,
+        // they could refer to records that the next master has written at the same positions.
         if !self.is_writer() {
             return Ok(());
         }

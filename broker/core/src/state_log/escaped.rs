@@ -26,9 +26,11 @@ impl EscapedDueMessages {
         std::mem::take(&mut self.0.lock())
     }
 
-    /// Calls `send` with the indices of the messages of a batch that have not escaped yet, and
-    /// returns the first error among its outcomes. If all succeed, the batch is forgotten.
-    /// `missing_outcome` gives the error of a message for which `send` returns no outcome.
+    /// Sends the messages of a batch that have not escaped yet, and returns the first error.
+    ///
+    /// `batch` has the log positions of the messages. `send` gets the indices of those to send, and
+    /// returns an outcome for each. If it returns too few, `missing_outcome` provides the errors
+    /// for the rest.
     pub(crate) fn send_rest<E>(
         &self,
         batch: &[u64],
@@ -40,6 +42,7 @@ impl EscapedDueMessages {
         let missing = std::iter::repeat_with(|| Err(missing_outcome()));
         let outcomes = send(&unsent).into_iter().chain(missing);
 
+        // Remember each message that was sent, so that a retry of the batch skips it.
         let mut escaped = self.0.lock();
         let mut result = Ok(());
         for (index, outcome) in unsent.into_iter().zip(outcomes) {
@@ -47,6 +50,8 @@ impl EscapedDueMessages {
             result = result.and(outcome);
         }
 
+        // The whole batch is sent, so the delivery progress can pass it and its positions are no
+        // longer needed.
         if result.is_ok() {
             for position in batch {
                 escaped.remove(position);

@@ -18,7 +18,10 @@ pub(super) struct DeliveryIntent {
 }
 
 impl DeliveryIntent {
-    /// The prefix of [`Self::source_phy_offsets`] whose copies are in the log.
+    /// Returns the prefix of [`Self::source_phy_offsets`] whose copies are in the log.
+    ///
+    /// The copies directly follow the intent record, in the order of their sources, and have the
+    /// same store timestamp as that record. The prefix is empty if the intent record is missing.
     pub(super) fn delivered(&self, store: &MessageStore) -> Result<&[u64], ReadError> {
         let Some(intent) = store.record_at_known(self.phy_offset)? else {
             return Ok(&[]);
@@ -32,7 +35,7 @@ impl DeliveryIntent {
         for source_position in &self.source_phy_offsets {
             let mut copy = store.record_at_known(position)?;
             if copy.is_none() {
-                // The rest of the segment may be padding.
+                // The rest of the segment may be padding, so look at the start of the next segment.
                 position = position.next_multiple_of(store.segment_size());
                 copy = store.record_at_known(position)?;
             }

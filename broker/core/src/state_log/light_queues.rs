@@ -76,8 +76,8 @@ impl StateLog {
     /// another crash the old offsets would skip those messages. The queue later expires again,
     /// together with its offsets.
     pub(crate) fn continue_lite_queue(&self, queue: &str, offset: i64) {
-        // A client can commit any number, but a queue cannot have had more messages than the log
-        // has had bytes.
+        // Ignore an impossible offset. A client can commit any number, but a queue cannot have had
+        // more messages than the log has had bytes.
         let is_possible =
             u64::try_from(offset).is_ok_and(|n| 0 < n && n <= self.store.appended_offset());
         if is_possible
@@ -101,7 +101,8 @@ impl StateLog {
         self.offsets.remove_lite_queues(removed_queues);
         self.write_changes(&mut inner)?;
 
-        // Otherwise the ends in the last snapshot would bring the queues back, without messages.
+        // Log the end 0 for each removed queue. Otherwise the ends in the last snapshot would bring
+        // the queues back, without messages.
         let ends = Vec::from_iter(removed_queues.iter().map(|queue| (queue, 0)));
         let rows = OffsetsByLightQueueName::chunks(&ends).map(StateLogRow::LightQueueEnds);
         self.write_rows(&mut inner, rows.collect()).map(drop)

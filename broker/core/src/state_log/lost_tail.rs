@@ -22,7 +22,8 @@ impl StateLog {
         self.signal.wake();
     }
 
-    /// Notes that a group's committed offset is no proof that it has crossed a fork. Does not block.
+    /// Notes that a group's committed offset is no proof that it has crossed a fork. Does not
+    /// block.
     pub fn distrust_commit(&self, group: QueueReader) {
         self.forks.distrust_commit(group, self.is_writer());
     }
@@ -37,7 +38,8 @@ impl StateLog {
         }
     }
 
-    /// Applies rows of the log. A new fork also limits the offsets that were committed to this slave.
+    /// Applies the rows about forks that were read from the log. If they add a fork, offsets that
+    /// were committed to this slave are lowered to where their queues ended at that fork.
     pub(super) fn apply_forks(&self, rows: Vec<ForkRow>, is_snapshot: bool) {
         let newest_before = self.forks.newest();
         self.forks.apply_logged(rows, is_snapshot);
@@ -54,10 +56,12 @@ impl StateLog {
         }
     }
 
-    /// Creates a fork, which records where each queue ends, before the new master accepts its first
-    /// message.
+    /// Records a fork: the point at which this log may diverge from a longer one that consumers
+    /// have read. The fork lists where each queue ends, so that consumers that are past that end
+    /// can be rewound. Call this before the new master accepts its first message.
     pub(super) fn fork_log(&self, inner: &mut StateLogInner) {
-        // The store suspects a lost tail until a state record after this position is confirmed.
+        // Move the store's lost-tail mark to the current end of the log. `settle_lost_tail` clears
+        // the mark only when a state record after it is confirmed.
         self.store.mark_lost_tail();
         let id = ForkId {
             position: self.store.appended_offset(),
@@ -74,11 +78,13 @@ impl StateLog {
             ends.insert(topic.clone(), queue_ends.collect());
         }
 
-        // Lite topics are read with pops, whose offsets only the broker keeps.
+        // Add the light queues that have no parent topic, unless there are too many. Those with a
+        // parent are lite topics, which need no fork: they are read with pops, whose offsets only
+        // the broker keeps.
         let light_queues = self.store.light_queue_pages("").flatten();
         let light_queues = Vec::from_iter(light_queues.take(MAX_LIGHT_QUEUES + 1));
-        let has_light_queues = light_queues.len() <= MAX_LIGHT_QUEUES;
-        if has_light_queues {
+        let includes_light_queues = light_queues.len() <= MAX_LIGHT_QUEUES;
+        if includes_light_queues {
             for (name, queue) in light_queues {
                 ends.insert(name, [(0, queue.max_offset)].into());
             }
@@ -88,7 +94,7 @@ impl StateLog {
             position = id.position,
             "the log may have lost its tail; consumers that have read past its end will continue with the first new message"
         );
-        self.forks.create(id, ends, has_light_queues);
+        self.forks.create(id, ends, includes_light_queues);
         if self.must_log_forks()
             && let Err(error) = self.write_changes(inner)
         {

@@ -119,8 +119,9 @@ impl StateLogMetadataManagers {
         topics.retain(|name, _| !system.contains(name) && validate_name(name).is_ok());
     }
 
-    /// Adopts the users in the log if they are newer than the table. Returns whether the log then
-    /// has the same users that this broker would write into a snapshot.
+    /// Adopts the users in the log if they are newer than the table. Returns true if the log then
+    /// has the same users that this broker would write into a snapshot, and false if it needs a new
+    /// snapshot.
     pub(super) fn merge_users(&self, logged: &mut ReplayedAclUserTable) -> bool {
         for row in std::mem::take(&mut logged.encrypted_rows) {
             self.decrypt_users(&row, logged);
@@ -129,6 +130,8 @@ impl StateLogMetadataManagers {
         if logged.has_unreadable_rows {
             return false;
         }
+
+        // A log without users is up to date only if this broker does not log users.
         let Some(data_version) = logged.version else {
             return self.user_cipher.is_none();
         };

@@ -76,7 +76,8 @@ pub struct StateLog {
     escaped_due_messages: EscapedDueMessages,
     /// See [`Self::read_phy_offset`].
     applied_phy_offset: AtomicU64,
-    /// A position in the last record with a deletion or a reset, or in a later snapshot.
+    /// A log position in the last record that has a deletion or a reset, or in a later snapshot.
+    /// See [`Self::is_stale`].
     last_delete_or_reset_phy_offset: AtomicU64,
     /// One more than the position of the last deletion for which queues were removed; 0 if there is
     /// none.
@@ -91,7 +92,7 @@ pub struct StateLog {
     delay_progress_listener: OnceLock<DelayProgressListener>,
     signal: Arc<ServiceWakeupSignal>,
     metadata: OnceLock<StateLogMetadataManagers>,
-    /// The locks of ordered consumers. They are not a part of the state with fixed roles.
+    /// The locks of ordered consumers. They are a part of the state only if the master is elected.
     locks: OnceLock<Arc<RebalanceLockManager>>,
     lite_subscriptions: Arc<LiteSubscriptionTable>,
     forks: ForkTable,
@@ -125,8 +126,8 @@ struct StateLogInner {
     unfinished_delivery_intent: Option<DeliveryIntent>,
     /// The users that were read from the log. Empty on the writer.
     users: ReplayedAclUserTable,
-    /// End of the last appended record with topics, groups or users; `None` if such changes were
-    /// rolled back instead.
+    /// The end of the last appended record with topics, groups or users. It is 0 if this writer has
+    /// appended none, and `None` if unlogged changes of them were rolled back.
     metadata_end_phy_offset: Option<u64>,
     /// Topics that were removed from the table. Snapshots still include them until their deletion
     /// is in the log.
@@ -293,8 +294,9 @@ impl StateLog {
     /// The queue offset after the last visible state record.
     pub fn end_offset(&self) -> i64 {
         let mut end = self.store.max_offset(STATE_TOPIC, 0);
-        // A record is in its queue a moment before it becomes visible. Its queue entry is still in
-        // memory then.
+        // Exclude the records at the end that are not visible yet: a record is in its queue a
+        // moment before it becomes visible. Such entries are still in memory, so this does not read
+        // the disk.
         let is_hidden =
             |last: &StateRecordEntry| !self.store.is_visible(last.phy_offset, last.size);
         while self
@@ -307,13 +309,15 @@ impl StateLog {
     }
 
     /// Applies the rest of the log and makes this broker the writer. In between, `prepare` corrects
-    /// the tables and returns the progress from which delivery continues. If a read fails, the
-    /// store is poisoned.
+    /// the tables and returns the progress from which the delivery of delayed messages continues.
+    /// If a read fails, the store is poisoned.
     pub fn begin_writing(&self, prepare: impl FnOnce() -> DelayProgress) {
         let mut inner = self.inner.lock();
         self.catch_up_before_writing(&mut inner);
 
-        // A leader that was wrongly believed to be deposed has records that are not committed yet.
+        // A leader that was wrongly believed to be deposed has appended records that are not
+        // committed yet. The catch-up has not applied them, so a new snapshot has to supersede
+        // them.
         let appended_end = self.store.cached_end_offset(STATE_TOPIC, 0);
         inner.needs_snapshot |= appended_end.is_some_and(|end| end != self.end_offset());
 
@@ -322,7 +326,8 @@ impl StateLog {
 
         inner.delay_progress.merge(&prepare());
         if inner.snapshot_phy_range.is_none() {
-            // The progress of timers alone must not trigger the first snapshot.
+            // Treat the progress of timers as logged, so that it alone does not trigger the first
+            // snapshot.
             inner.logged_delay_progress.timers = inner.delay_progress.timers;
         }
 
@@ -337,7 +342,8 @@ impl StateLog {
 
     /// Applies the rest of the log on a broker that is about to become the writer.
     fn catch_up_before_writing(&self, inner: &mut StateLogInner) {
-        // A detached state has skipped changes that may be newer.
+        // A detached state has skipped changes in the log that may be newer than the state, so
+        // reload it from the newest snapshot.
         self.must_reload
             .fetch_or(inner.snapshot_phy_range.is_none(), Ordering::AcqRel);
 
@@ -374,8 +380,8 @@ impl StateLog {
     }
 
     /// Finds the due messages that are delivered although the logged progress does not include
-    /// them: those of an interrupted batch, and those that have escaped to another master. A detached
-    /// state first discards the progress that was read from the log.
+    /// them: those of an interrupted batch, and those that have escaped to another master. A
+    /// detached state first discards the progress that was read from the log.
     fn recover_delivered_messages(&self, inner: &mut StateLogInner) {
         let unfinished_intent = inner.unfinished_delivery_intent.take();
         if inner.snapshot_phy_range.is_none() {
@@ -430,11 +436,12 @@ impl StateLog {
         }
     }
 
-    /// Extends the writer's lease by `duration` from now, or indefinitely for `None`. A master whose
-    /// slave may act for it calls this continually, so the lease expires only while the process is
-    /// frozen. Returns false if it has expired. Does not block.
+    /// Extends the writer's lease by `duration` from now, or indefinitely for `None`. A master
+    /// whose slave may act for it calls this continually, so the lease expires only while the
+    /// process is frozen. Returns false if it has expired. Does not block.
     pub fn renew_lease(&self, duration: Option<Duration>) -> bool {
-        // Read the clock first, so that a freeze after the check does not extend the new lease.
+        // Read the clock before checking the lease. If the process freezes after the check, the new
+        // lease then still counts from before the freeze.
         let now = self.clock.monotonic();
         let is_valid = !self.has_lease_expired();
         if is_valid {

@@ -41,12 +41,17 @@ impl StateLog {
         true
     }
 
+    /// Brings the state up to date with the visible records. It loads the newest snapshot if there
+    /// is a new one or a reload is due, and otherwise applies the new changes. The state is
+    /// detached if no snapshot is usable. See [`Self::catch_up`] for the errors.
     fn apply_new_records(&self, inner: &mut StateLogInner) -> Result<(), StateLogRecordError> {
         if self.is_writer.load(Ordering::Acquire) {
             return Ok(());
         }
         self.abandon_deletions(inner);
 
+        // Reload the state if it may have changes that the log lacks, for example after a
+        // truncation.
         let truncation_count = self.store.truncation_count();
         let was_truncated = inner.seen_log_truncation_count != truncation_count;
         inner.seen_log_truncation_count = truncation_count;
@@ -61,7 +66,9 @@ impl StateLog {
         self.applied_phy_offset
             .store(visible_position, Ordering::Release);
 
-        // Records below `usable_from` are older than the state that came from files or a master.
+        // Records below `usable_from` are older than a state that came from files or from a master,
+        // and must not replace it. A file that another program has written has no such queue
+        // offset, and counts as newer than the whole log.
         let has_foreign_offsets = self.offsets.state_log_offset().is_none();
         let usable_from = self
             .offsets
@@ -70,9 +77,12 @@ impl StateLog {
         self.offsets.set_state_log_offset(usable_from);
 
         if was_truncated {
-            // Records of a deleted topic may have been replicated again since its deletion was applied.
+            // Records of a deleted topic may have been replicated again since its deletion was
+            // applied, so its queues have to be emptied again.
             inner.must_replay_topic_deletions = true;
         }
+
+        // The records `start..end` are new. For a reload, all records are.
         if is_reload {
             inner.next_queue_offset = 0;
             inner.durable_snapshot_phy_offset = 0;
@@ -80,7 +90,8 @@ impl StateLog {
         let start = inner.next_queue_offset;
         inner.next_queue_offset = end;
 
-        // A state that was loaded from files is stale as soon as the master appends a change.
+        // A state that was merely loaded from files is stale as soon as the master appends a
+        // change. It then has to be replaced by the newest snapshot, even one before `start`.
         let is_file_state_stale =
             inner.snapshot_phy_range.is_none() && !inner.is_explicitly_detached && start < end;
         let search_from = if is_file_state_stale { 0 } else { start };
@@ -88,7 +99,9 @@ impl StateLog {
             Ok(Some(last)) => {
                 self.load_snapshot(inner, last, usable_from..end, has_foreign_offsets)
             }
+            // Without a snapshot, there is nothing to reload from.
             Ok(None) if is_reload => Ok(false),
+            // A detached state ignores changes until the next snapshot.
             Ok(None) if inner.snapshot_phy_range.is_none() => return Ok(()),
             Ok(None) => self.apply_changes(inner, start..end).map(|()| true),
             Err(error) => Err(error),
@@ -101,6 +114,7 @@ impl StateLog {
                 inner.next_queue_offset = start;
                 self.must_reload.fetch_or(is_reload, Ordering::AcqRel);
             }
+            // No snapshot is usable, or a record cannot be decoded: detach the state.
             Ok(false) | Err(_) => self.set_snapshot(inner, None),
         }
         is_attached.map(drop)
@@ -119,9 +133,11 @@ impl StateLog {
 
     /// Whether offsets were committed to this slave that its master does not have.
     pub fn has_own_commits(&self) -> bool {
-        // The lock keeps `drop_stale_commits` out, which would see no commits during this scan.
+        // `retain_slave_commits` drops the commits that the master has logged meanwhile. While it
+        // runs, `may_have_own_commits` is false, which would make a concurrent `drop_stale_commits`
+        // skip its work. The lock prevents that.
         let _inner = self.inner.lock();
-        self.offsets.retain_own_commits(|_, _, _| true);
+        self.offsets.retain_slave_commits(|_, _, _| true);
         self.offsets.may_have_own_commits()
     }
 
@@ -135,16 +151,18 @@ impl StateLog {
         let mut barriers = Vec::new();
         let has_expired = offsets.start < self.store.min_offset(STATE_TOPIC, 0);
         let read_result = self.records(offsets).and_then(|records| {
-            self.read(&records, |row, _| {
+            self.visit_rows(&records, |row, _| {
                 barriers.extend(row.is_barrier().then_some(row));
             })
         });
 
-        // A record that has expired or cannot be read may have invalidated any commit.
+        // A record that has expired or cannot be read may have invalidated any commit, so all
+        // commits are dropped in that case.
         let is_complete = read_result.is_ok() && !has_expired;
         if !is_complete || !barriers.is_empty() {
-            self.offsets.retain_own_commits(|group, topic, queue_id| {
-                let invalidates = |row: &StateLogRow| row.ends_offset(group, topic, queue_id);
+            self.offsets.retain_slave_commits(|group, topic, queue_id| {
+                let invalidates =
+                    |row: &StateLogRow| row.invalidates_offset(group, topic, queue_id);
                 is_complete && !barriers.iter().any(invalidates)
             });
         }
@@ -190,7 +208,7 @@ impl StateLog {
     }
 
     /// Calls `visit` with every row of these records, and the position of the row's record.
-    fn read(
+    fn visit_rows(
         &self,
         records: &[StateRecordEntry],
         mut visit: impl FnMut(StateLogRow, u64),
@@ -220,16 +238,19 @@ impl StateLog {
             return Err(StateLogRecordError::Damaged);
         }
         records.retain(|record| !record.is(StateLogRecordKind::SnapshotPart));
-        self.read(&records, |row, position| update.push(row, position))?;
+        self.visit_rows(&records, |row, position| update.push(row, position))?;
         Ok(records)
     }
 
-    /// Replaces the state by the snapshot that ends with `last`, and the changes after it.
+    /// Replaces the state by the snapshot whose last record is `last`, and by the changes after it
+    /// up to `usable.end`. Returns whether the state was replaced, and is therefore attached.
     ///
     /// Returns false if the beginning of the snapshot is no longer in the log, or if the snapshot
-    /// and its changes are older than the queue offsets `usable`. In the latter case, deletions,
-    /// queue ends, forks and lite subscriptions still take effect, because no other source has
-    /// them.
+    /// and its changes all lie before `usable.start`, which makes them older than the current
+    /// state. In the latter case, deletions, queue ends, forks and lite subscriptions still take
+    /// effect, because no other source has them.
+    ///
+    /// `has_foreign_offsets` says that another program has written the file of consumer offsets.
     fn load_snapshot(
         &self,
         inner: &mut StateLogInner,
@@ -237,8 +258,9 @@ impl StateLog {
         usable: Range<i64>,
         has_foreign_offsets: bool,
     ) -> Result<bool, StateLogRecordError> {
+        // The last row of a snapshot has the queue offset of its first record.
         let mut end_row = None;
-        self.read(&[last], |row, _| end_row = Some(row))?;
+        self.visit_rows(&[last], |row, _| end_row = Some(row))?;
         let Some(StateLogRow::SnapshotEnd { first, position }) = end_row else {
             return Err(StateLogRecordError::Damaged);
         };
@@ -252,17 +274,19 @@ impl StateLog {
         };
 
         let mut update = MergedStateLogChanges::default();
-        self.read(&parts, |row, position| update.push(row, position))?;
+        self.visit_rows(&parts, |row, position| update.push(row, position))?;
         let changes = self.read_changes(last.queue_offset + 1..usable.end, &mut update)?;
 
-        // Only a writer whose state follows from the log appends changes.
-        let is_newer = first >= usable.start
+        // The log is newer than the current state if the snapshot or a later change lies in
+        // `usable`. A change is sufficient, because a writer appends changes only while its whole
+        // state is derived from the log.
+        let is_log_newer = first >= usable.start
             || changes
                 .last()
                 .is_some_and(|change| change.queue_offset >= usable.start);
 
         // Apply the parts of the state that only the log has, even if the log is older.
-        self.replace_topic_deletions(inner, &update, is_newer);
+        self.replace_topic_deletions(inner, &update, is_log_newer);
         self.apply_queue_ends(&update, position);
         drop(update.light_queue_max_offsets);
         inner.users = ReplayedAclUserTable::default();
@@ -271,8 +295,10 @@ impl StateLog {
             .apply_logged(&update.lite_subscriptions, true);
         self.apply_forks(update.forks, true);
 
-        if !is_newer {
-            // The files of topics and groups that this broker wrote may lag behind the log.
+        if !is_log_newer {
+            // Keep the current state, with two exceptions. If another program has written the
+            // offsets, the files of topics and groups are still this broker's own and may lag
+            // behind the log. And the file of offsets may have omitted the light queues.
             if has_foreign_offsets && let Some(metadata) = self.metadata.get() {
                 metadata.replace(update.metadata);
             }
@@ -280,6 +306,7 @@ impl StateLog {
             return Ok(false);
         }
 
+        // The log is newer, so it replaces the rest of the state, too.
         inner.snapshot_bytes = total_size(&parts);
         inner.bytes_since_snapshot = total_size(&changes);
         inner.needs_snapshot = false;
@@ -288,12 +315,16 @@ impl StateLog {
         *self.delivered_delayed_phy_offsets.write() =
             update.delivered_delayed_phy_offsets.into_iter().collect();
 
+        // The snapshot does not show when deletions and resets before it happened, so it counts as
+        // one itself unless a later record has one.
         let barrier_position = update
             .last_delete_or_reset_phy_offset
             .unwrap_or(last.phy_offset);
         self.last_delete_or_reset_phy_offset
             .store(barrier_position, Ordering::Release);
 
+        // Replacing the tables rolls back their unlogged changes. Record that, so that
+        // `flush_metadata` fails for the requests that made them.
         if self.has_unlogged_metadata() {
             inner.metadata_end_phy_offset = None;
         }
@@ -313,12 +344,12 @@ impl StateLog {
     }
 
     /// Replaces the known topic deletions by those of a snapshot, and applies the new ones.
-    /// `is_newer` says whether the snapshot also replaces the consumer offsets.
+    /// `is_log_newer` says whether the snapshot also replaces the consumer offsets.
     fn replace_topic_deletions(
         &self,
         inner: &mut StateLogInner,
         update: &MergedStateLogChanges,
-        is_newer: bool,
+        is_log_newer: bool,
     ) {
         let previous_deletions = std::mem::replace(
             &mut *self.deletion_phy_offset_by_topic.write(),
@@ -335,14 +366,15 @@ impl StateLog {
             if is_new_deletion || must_clear_queues {
                 self.clear_queues(topic, *position);
             }
-            if is_new_deletion && is_newer {
+            if is_new_deletion && is_log_newer {
                 // Offsets that were committed to this slave may belong to the old topic.
                 self.offsets.remove_topic(topic);
             }
         }
     }
 
-    /// Applies the change records with these queue offsets to the current state.
+    /// Applies the change records with these queue offsets to the current state. Their rows are
+    /// merged first, so nothing is applied if a record cannot be read.
     fn apply_changes(
         &self,
         inner: &mut StateLogInner,
@@ -373,6 +405,8 @@ impl StateLog {
             Ordering::AcqRel,
         );
 
+        // Update the tables. Users are only collected here, for `apply_users`. The argument `false`
+        // says that the rows are changes rather than a snapshot.
         inner.users.encrypted_rows.extend(update.encrypted_users);
         if let Some(metadata) = self.metadata.get() {
             metadata.apply(update.metadata);
@@ -435,12 +469,13 @@ impl StateLog {
         }
     }
 
-    /// Makes each queue end where it ended on the master. A store that began in the middle of the
-    /// log has no other way to know the ends of queues whose messages have all expired.
+    /// Makes each queue end where it ended on the master when the log had reached `position`. A
+    /// store that began in the middle of the log has no other way to know the ends of queues whose
+    /// messages have all expired.
     fn apply_queue_ends(&self, update: &MergedStateLogChanges, position: u64) {
         let ends = &update.queue_max_offsets;
         let light_ends = &update.light_queue_max_offsets;
-        let apply = |topic: &str, queue_id, end| {
+        let set_end = |topic: &str, queue_id, end| {
             if topic != STATE_TOPIC {
                 let result = retry_on_shortage(|| {
                     self.store
@@ -454,20 +489,22 @@ impl StateLog {
         for (topic, queue_ids) in self.store.queues() {
             let listed_ends = ends.get(&topic);
             for queue_id in queue_ids {
-                let is_light = queue_id == 0 && light_ends.get(&topic).is_some();
-                if !is_light
-                    && listed_ends.is_none_or(|listed_ends| !listed_ends.contains_key(&queue_id))
-                {
-                    apply(&topic, queue_id, 0);
+                let is_listed_light_queue = queue_id == 0 && light_ends.get(&topic).is_some();
+                let is_listed = is_listed_light_queue
+                    || listed_ends.is_some_and(|listed_ends| listed_ends.contains_key(&queue_id));
+                if !is_listed {
+                    set_end(&topic, queue_id, 0);
                 }
             }
         }
 
-        light_ends.visit(|queue, end| apply(queue, 0, *end));
+        // Apply the listed ends. An end of `None` means that the master could not read the queue,
+        // which is then left unchanged.
+        light_ends.visit(|queue, end| set_end(queue, 0, *end));
         for (topic, queues) in ends {
             for (queue_id, end) in queues {
                 if let Some(end) = end {
-                    apply(topic, *queue_id, *end);
+                    set_end(topic, *queue_id, *end);
                 }
             }
         }
@@ -505,7 +542,9 @@ impl StateLog {
         let mut inner = self.inner.lock();
         self.catch_up_or_detach(&mut inner);
 
-        // Reload, and accept a snapshot of any age. If there is none, restore the previous limit.
+        // If the state is still detached, reload it and accept a snapshot of any age, by lowering
+        // the queue offset from which snapshots are usable to 0. If there is no snapshot, restore
+        // that offset.
         if inner.snapshot_phy_range.is_none() && !self.is_writer.load(Ordering::Acquire) {
             let usable_from = self.offsets.state_log_offset();
             self.offsets.set_state_log_offset(0);

@@ -1,8 +1,8 @@
 //! The records of the state log, and the merged result of a sequence of them. Plain data without
 //! I/O.
 //!
-//! The body of a record is one byte with the version, then one [`StateLogRow`] in JSON on each line.
-//! A new kind of row either raises the version, or is wrapped in [`StateLogRow::Optional`].
+//! The body of a record is one byte with the version, then one [`StateLogRow`] in JSON on each
+//! line. A new kind of row either raises the version, or is wrapped in [`StateLogRow::Optional`].
 
 use std::collections::BTreeMap;
 
@@ -127,6 +127,7 @@ impl OffsetsByLightQueueName {
     /// Splits pairs of full queue name and offset into lists that fit into one row each.
     pub(super) fn chunks<N: AsRef<str>>(queues: &[(N, i64)]) -> impl Iterator<Item = Self> {
         queues.chunks(ITEMS_PER_ROW).map(|chunk| {
+            // Shorten the first name until it is a prefix of all names in the chunk.
             let mut prefix = chunk[0].0.as_ref().to_owned();
             for (name, _) in chunk {
                 while !name.as_ref().starts_with(&prefix) {
@@ -163,8 +164,9 @@ impl StateLogRow {
         }
     }
 
-    /// Whether this barrier concerns the offset of this group, topic and queue.
-    pub(super) fn ends_offset(
+    /// Whether this [barrier](Self::is_barrier) invalidates a consumer offset of this group, topic
+    /// and queue.
+    pub(super) fn invalidates_offset(
         &self,
         offset_group: &str,
         offset_topic: &str,
@@ -370,8 +372,11 @@ pub(super) struct MergedStateLogChanges {
 }
 
 impl MergedStateLogChanges {
-    /// Adds a row of the record at this position of the log.
+    /// Merges a row of the record at this log position into the result. Call this in the order of
+    /// the log: a row overrides earlier values, and a deletion also removes the earlier values that
+    /// belong to its topic or group.
     pub(super) fn push(&mut self, row: StateLogRow, record_position: u64) {
+        // A delivery intent is unfinished only if no other row follows it.
         self.unfinished_delivery_intent = None;
         if row.is_barrier() {
             self.last_delete_or_reset_phy_offset = Some(record_position);

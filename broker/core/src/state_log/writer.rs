@@ -190,14 +190,15 @@ impl StateLog {
         result.ok()
     }
 
-    /// Whether retention may delete this range of the log, which requires a durable snapshot after
-    /// it. The writer appends one if necessary.
+    /// Whether retention may delete this range of the log, which requires a flushed and confirmed
+    /// snapshot after it. The writer appends one if necessary. A state that remains detached does
+    /// not depend on the log, so it allows any deletion.
     pub fn can_release(&self, range: &Range<u64>) -> bool {
         let mut inner = self.inner.lock();
         self.catch_up_or_detach(&mut inner);
 
-        // An older durable snapshot is enough, because on a full disk a newer one cannot be written
-        // before this range is deleted.
+        // Any durable snapshot after the range is enough, even if a newer one is not durable yet.
+        // On a full disk, the newer one could not be written before this range is deleted.
         if inner.durable_snapshot_phy_offset >= range.end {
             debug_assert!(
                 inner
@@ -209,8 +210,9 @@ impl StateLog {
             return true;
         }
 
-        // If the snapshot lies within this range and nothing follows it, a new snapshot would only
-        // move it.
+        // The writer appends a snapshot if there is none, or if the newest one begins before the
+        // end of the range. The exception is a snapshot within the range that is the last thing in
+        // the log: a new snapshot would only move it.
         let is_at_log_end = |snapshot_range: &Range<u64>| {
             snapshot_range.end <= range.end && snapshot_range.end == self.store.appended_offset()
         };
@@ -227,6 +229,7 @@ impl StateLog {
             tracing::warn!(%error, "cannot append a snapshot of offsets and progress");
         }
 
+        // Wait for the newest snapshot to become durable, without holding the lock.
         let Some(snapshot) = inner.snapshot_phy_range.clone() else {
             return true;
         };
@@ -236,8 +239,9 @@ impl StateLog {
             && self.store.confirm_offset() >= snapshot.end
     }
 
-    /// Whether to write a new snapshot. Replicas cannot request a snapshot when their own retention
-    /// needs one, so nearly every segment gets one.
+    /// Whether to write a new snapshot: after many changes, or when the log has reached a new
+    /// segment. A replica can delete a segment only if a snapshot follows it, and cannot request
+    /// one, so nearly every segment gets a snapshot.
     fn is_snapshot_due(&self, inner: &StateLogInner) -> bool {
         let log_start = self.store.min_phy_offset();
         let log_end = self.store.appended_offset();
@@ -278,14 +282,16 @@ impl StateLog {
             || self.lite_subscriptions.has_unlogged()
             || self.must_log_forks()
             || inner.delay_progress != inner.logged_delay_progress;
+
+        // A broker that is not the writer continues, so that `prepare_append` returns its error.
         if !has_changes && !inner.needs_snapshot && self.is_writer() {
             return Ok(());
         }
         self.prepare_append(inner)?;
 
-        // The order matters. Locks and subscriptions are taken before the offsets and logged after
-        // them: a consumer commits its offset before it unlocks its queue, and a subscription must
-        // follow the offset at which it begins.
+        // A consumer commits its offset before it unlocks its queue, and a subscription must follow
+        // the offset at which it begins. To keep that order in the log, take the locks and
+        // subscriptions before the offsets, and append them after the offsets.
         let unlogged_locks = self.locks.get().map(|locks| (locks, locks.take_unlogged()));
         let lite_rows = self.lite_subscriptions.take_unlogged();
         let has_lite_rows = !lite_rows.is_empty();
@@ -303,7 +309,8 @@ impl StateLog {
         rows.extend(lite_rows.into_iter().map(StateLogRow::LiteSubscriptions));
 
         if let Err(error) = self.write_rows(inner, rows) {
-            // Put the changes back. Those of subscriptions are deferred to a snapshot instead.
+            // Put the changes back for the next attempt. Changes of subscriptions cannot be put
+            // back, so a snapshot has to log them.
             inner.needs_snapshot |= has_lite_rows;
             if let Some((locks, lock_rows)) = &unlogged_locks {
                 locks.restore_unlogged(lock_rows);
@@ -336,6 +343,9 @@ impl StateLog {
         all_rows.extend(rows);
 
         let has_barrier = all_rows.iter().any(StateLogRow::is_barrier);
+
+        // The log range of the last appended record. Its initial value matters only if there are no
+        // rows.
         let mut last_record = 0..inner.metadata_end_phy_offset.unwrap_or(0);
         for body in record::encode(&all_rows, self.record_limit()) {
             let appended = self.write_record(StateLogRecordKind::Changes, &body)?;
@@ -353,8 +363,8 @@ impl StateLog {
 
     /// Appends a snapshot of the whole state, and attaches the state to it.
     fn write_snapshot(&self, inner: &mut StateLogInner) -> Result<(), PutError> {
-        // The flag stays set if a part is rejected. That is necessary because encoding the snapshot
-        // clears the unlogged offsets.
+        // Encoding the snapshot clears the unlogged offsets, so from here on only a snapshot can
+        // log them. Set the flag first, so that another snapshot is attempted if this one fails.
         inner.needs_snapshot = true;
         let change_count = self.unlogged_metadata_count();
         let bodies = self.encode_snapshot(inner);
@@ -380,13 +390,16 @@ impl StateLog {
                 .store(appended.phy_offset, Ordering::Release);
         }
 
-        if let (None, Some(snapshot_range)) = (&inner.snapshot_phy_range, &snapshot_range) {
-            // This snapshot attaches the state. Until it is flushed, a backup or a power failure
-            // leaves only the JSON files, which must not get ahead of the log.
+        let was_detached = inner.snapshot_phy_range.is_none();
+        if was_detached && let Some(snapshot_range) = &snapshot_range {
+            // This snapshot attaches the state, so flush it first. Until it is on disk, a backup or
+            // a power failure leaves only the JSON files, which must not get ahead of the log.
             self.store.wait_flushed(snapshot_range.end, FLUSH_TIMEOUT);
         }
 
-        let end = snapshot_range.as_ref().map_or(0, |e| e.end);
+        // The snapshot includes the pending changes of metadata, and the deletions that have no
+        // record of their own.
+        let end = snapshot_range.as_ref().map_or(0, |range| range.end);
         self.mark_metadata_logged(inner, change_count, end);
         for deletion in &mut inner.pending_deletions {
             deletion.record_end_phy_offset.get_or_insert(end);
@@ -403,16 +416,22 @@ impl StateLog {
 
     /// Encodes the whole state as the record bodies of a snapshot, and clears the unlogged offsets.
     fn encode_snapshot(&self, inner: &StateLogInner) -> Vec<Vec<u8>> {
-        // This position must be read before the queue ends.
+        // Read this position before the queue ends. Readers rely on the ends including every
+        // message before it.
         let position = self.store.appended_offset();
         let log_start = self.store.min_phy_offset();
         let mut encoder = StateLogRecordEncoder::new(self.record_limit());
 
-        // Deletions come first, because they invalidate the rows before them.
+        // Deletions come first, because a deletion invalidates the earlier rows of its topic, and
+        // the topic may have been created again.
         self.snapshot_topic_deletions(log_start, &mut encoder);
+
+        // A topic that is being deleted is no longer in the table, but belongs in the snapshot
+        // until its deletion is logged.
         if let Some(metadata) = self.metadata.get() {
-            let deleted_topics = inner.topic_deletions_to_append.iter();
-            encoder.extend(deleted_topics.map(|topic| StateLogRow::Topics(vec![topic.clone()])));
+            let topics_being_deleted = inner.topic_deletions_to_append.iter();
+            encoder
+                .extend(topics_being_deleted.map(|topic| StateLogRow::Topics(vec![topic.clone()])));
             encoder.extend(metadata.snapshot_rows(self.row_limit()));
         }
 
@@ -421,8 +440,8 @@ impl StateLog {
         encoder.extend(modes.into_iter().map(StateLogRow::RequestMode));
         self.snapshot_delivered_messages(log_start, &mut encoder);
 
-        // The idle offsets of light queues are read first. One that changes meanwhile moves to the
-        // other offsets, so it is not missed.
+        // Read the idle offsets of light queues before the other offsets. An idle offset that
+        // changes meanwhile moves to the other offsets, so this order does not miss it.
         self.offsets.clear_unlogged();
         self.snapshot_light_queues(inner, &mut encoder);
         let offsets = self.offsets.rows(ITEMS_PER_ROW);
@@ -441,6 +460,8 @@ impl StateLog {
         );
         self.snapshot_queue_ends(inner, &mut encoder);
 
+        // No part of the snapshot is appended yet, so its first record gets the queue's current end
+        // offset.
         let state_queue = self.store.find_queue(STATE_TOPIC, 0);
         let first = state_queue.map_or(0, |queue| queue.end_offset());
         encoder.push(&StateLogRow::SnapshotEnd { first, position });

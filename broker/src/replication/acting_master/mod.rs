@@ -5,10 +5,11 @@
 //! other masters of the cluster ([`sender`]). The slave never writes to its own log, so its log
 //! stays a copy of the master's.
 //!
-//! The slave records its progress in the metadata that it otherwise copies from its master: offsets
-//! (43), delay offsets (45) and timers (60). HA_PEER_INFO lists what it has sent beyond these
-//! positions. A returning master first asks the slave to stop (906), then copies all of this
-//! progress, and only then registers.
+//! The slave records its progress in the metadata that it otherwise copies from its master:
+//! consumer offsets (request code 43), delay offsets (45) and the timer checkpoint (60). Its
+//! response to HA_PEER_INFO lists the messages that it has sent beyond these positions. A returning
+//! master first asks the slave to stop (906), then copies all of this progress, and only then
+//! registers.
 
 mod rule;
 mod sender;
@@ -20,7 +21,7 @@ use admin::AdminClient;
 use broker_core::BrokerState;
 use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::node::role::ReplicaRole;
-use broker_core::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal};
+use broker_core::service::{NextStep, Service, ServiceWakeupSignal};
 use remoting::RemotingClient;
 
 use self::rule::{ActingMasterDecision, MasterAbsenceTracker, MemberAddresses, SlaveView};
@@ -48,7 +49,7 @@ impl Service for SlaveActingMasterService {
         self.state.acting_master.signal()
     }
 
-    fn step(&mut self) -> ServiceNextStepSchedule {
+    fn step(&mut self) -> NextStep {
         let view = self.view();
         let members = || Self::members(&self.state, &self.namesrv_client);
         match self.tracker.step(&view, members) {
@@ -56,7 +57,7 @@ impl Service for SlaveActingMasterService {
             ActingMasterDecision::End => self.end(),
             ActingMasterDecision::NoChange => {}
         }
-        ServiceNextStepSchedule::After(milliseconds(
+        NextStep::After(milliseconds(
             self.state.node.config().broker_heartbeat_interval,
         ))
     }

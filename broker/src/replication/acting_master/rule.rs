@@ -21,7 +21,8 @@ pub(super) struct SlaveView {
     pub(super) has_master: bool,
     /// When a returning master asked this slave to stop.
     pub(super) master_returned_at: Option<Duration>,
-    /// How long the master must be gone (`brokerNotActiveTimeoutMillis`).
+    /// How long the master must be gone before a slave acts for it
+    /// (`brokerNotActiveTimeoutMillis`).
     pub(super) master_absence_timeout: Duration,
 }
 
@@ -44,19 +45,22 @@ pub(super) struct MasterAbsenceTracker {
 }
 
 impl MasterAbsenceTracker {
-    /// Decides what to do. `members` asks the name servers, and returns `None` if none of them
-    /// answers. It is called only if the response matters.
+    /// Decides whether this slave begins or stops acting for its master. It acts once the master
+    /// has been gone for the timeout, if it is the registered member with the smallest id.
+    ///
+    /// `fetch_members` asks the name servers for the members of the group, and returns `None` if
+    /// none of them answers. It is called only after that timeout.
     pub(super) fn step(
         &mut self,
         view: &SlaveView,
-        members: impl FnOnce() -> Option<MemberAddresses>,
+        fetch_members: impl FnOnce() -> Option<MemberAddresses>,
     ) -> ActingMasterDecision {
         let is_master_returning = view
             .master_returned_at
             .is_some_and(|returned_at| view.now.saturating_sub(returned_at) < MASTER_RETURN_GRACE);
         if !view.is_acting_master_enabled || view.has_master || is_master_returning {
             self.absent_since = None;
-            return self.end();
+            return self.stop_acting();
         }
 
         let absent_since = *self.absent_since.get_or_insert(view.now);
@@ -64,11 +68,12 @@ impl MasterAbsenceTracker {
             return ActingMasterDecision::NoChange;
         }
 
-        match members() {
-            // This slave may be the only one that the name servers do not reach.
+        match fetch_members() {
+            // No name server answers. This slave may be the one that is cut off, so it cannot tell
+            // whether it should act.
             None => ActingMasterDecision::NoChange,
-            // Only the registered member with the smallest id acts.
-            Some(members) if members.keys().next() != Some(&view.broker_id) => self.end(),
+            // Only the registered member with the smallest id acts, and that is another one.
+            Some(members) if members.keys().next() != Some(&view.broker_id) => self.stop_acting(),
             Some(_) if self.is_acting_master => ActingMasterDecision::NoChange,
             Some(members) => {
                 self.is_acting_master = true;
@@ -77,7 +82,7 @@ impl MasterAbsenceTracker {
         }
     }
 
-    fn end(&mut self) -> ActingMasterDecision {
+    fn stop_acting(&mut self) -> ActingMasterDecision {
         if std::mem::take(&mut self.is_acting_master) {
             ActingMasterDecision::End
         } else {

@@ -87,7 +87,8 @@ impl RemoteEscapeSender {
         Ok(new_destinations)
     }
 
-    /// Sends a message to one destination after the other, until a master has stored it.
+    /// Tries the destinations in order, until a master has stored the message. If none does,
+    /// returns the last error.
     async fn send_one(
         &self,
         message: &EscapeMessage<'_>,
@@ -134,7 +135,8 @@ impl RemoteEscapeSender {
             }
         }
 
-        // The requests are written in this order, and our brokers also store them in this order.
+        // The sends run concurrently, but their requests are written in the order of `messages`.
+        // Our brokers store them in that order too.
         join_all(messages.iter().map(|message| {
             let route = &routes[message.topic];
             async move {

@@ -1,5 +1,6 @@
-//! The greeting: the first bytes of a connection between two members. It says who connects, what
-//! the connection is for, and the settings that must be equal on both sides.
+//! The greeting, or handshake: the first bytes of a connection between two members. It says who
+//! connects and what the connection is for, and lists the settings that must be equal on both
+//! sides.
 //!
 //! Format: `RCDL`, a version, the length of the rest (2 bytes), then fields:
 //! `number (1) length (1) value`. Unknown fields are skipped, so later versions can add some. A
@@ -134,6 +135,8 @@ pub(crate) fn length(head: [u8; HEAD]) -> Result<usize, RaftPeerHandshakeError> 
 
 /// Decodes the fields of a greeting: the member that connects, and the purpose of the connection.
 /// Returns `None` if a field is missing or invalid.
+///
+/// Each field consists of its number (1 byte), the length of its value (1 byte), and the value.
 pub(crate) fn decode(mut fields: &[u8]) -> Option<(RaftHandshakeMemberInfo, RaftChannelKind)> {
     let mut id = None;
     let mut group = None;
@@ -144,6 +147,8 @@ pub(crate) fn decode(mut fields: &[u8]) -> Option<(RaftHandshakeMemberInfo, Raft
 
     let parse_u64 = |value: &[u8]| Some(u64::from_be_bytes(value.try_into().ok()?));
     let parse_text = |value: &[u8]| String::from_utf8(value.to_vec()).ok();
+
+    // Collect the known fields, and skip unknown ones, which a later version may send.
     while let [field_number, length, rest @ ..] = fields {
         let (value, next_fields) = rest.split_at_checked(usize::from(*length))?;
         fields = next_fields;
@@ -162,6 +167,7 @@ pub(crate) fn decode(mut fields: &[u8]) -> Option<(RaftHandshakeMemberInfo, Raft
         }
     }
 
+    // All known fields are required, 0 is not a valid id, and no bytes may be left over.
     let identity = RaftHandshakeMemberInfo {
         id: id.filter(|id| *id != 0)?,
         dledger_group: group?,

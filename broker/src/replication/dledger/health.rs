@@ -13,7 +13,7 @@ pub(super) struct RaftDriverWatchdog {
     stall_timeout: Duration,
     started_at: Instant,
     last_loop_finished_at_ms: AtomicU64,
-    /// Whether the broker lost its role because the thread hung.
+    /// Whether the watchdog took the broker's role away because the group's thread was stalled.
     has_stepped_down_on_stall: Mutex<bool>,
     is_stopped: Mutex<bool>,
     stop_signal: Condvar,
@@ -47,9 +47,9 @@ impl RaftDriverWatchdog {
         Duration::from_millis(self.now_ms().saturating_sub(last)) >= self.stall_timeout
     }
 
-    /// Locks the flag that says whether the broker lost its role because the group's thread hung.
-    /// While the guard is held, no other thread can take the role away.
-    pub(super) fn deposed(&self) -> MutexGuard<'_, bool> {
+    /// Locks the flag that says whether the watchdog took the broker's role away because the
+    /// group's thread was stalled. While the guard is held, no other thread can take the role away.
+    pub(super) fn lock_step_down_flag(&self) -> MutexGuard<'_, bool> {
         self.has_stepped_down_on_stall.lock()
     }
 

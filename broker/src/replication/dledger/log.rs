@@ -25,8 +25,8 @@ use tokio::time::Instant;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a slow disk before the leader's entries are rejected.
 const CAPACITY_WAIT_TIMEOUT: Duration = Duration::from_millis(50);
-/// After a wait for the disk, entries are rejected without waiting for this long, because the
-/// member cannot handle heartbeats and votes while it waits.
+/// After a wait for the disk has failed, entries are rejected without another wait for this long.
+/// The member cannot handle heartbeats and votes while it waits, so it must not wait all the time.
 const CAPACITY_BACKOFF: Duration = Duration::from_millis(200);
 
 // The store rewrites these entry kinds when it restores a log, so its numbers must match ours.
@@ -39,8 +39,8 @@ fn io_error(error: impl std::error::Error + Send + Sync + 'static) -> io::Error 
     io::Error::other(error)
 }
 
-/// The store as the Raft log of a group. Frames that the send path has appended, and that are not
-/// yet entries, lie after the last entry.
+/// The store as the Raft log of a group. The send path appends frames before Raft has adopted them
+/// as entries, so the store's log may continue past the last entry.
 pub struct RaftCommitLog {
     store: Arc<MessageStore>,
     /// Whether an entry is persisted only when it is flushed, rather than when it is written.
@@ -181,6 +181,8 @@ impl RaftEntryLog for RaftCommitLog {
             self.store.drive();
         }
 
+        // If there is still no room, wait briefly for the disk. After a failed wait, back off: this
+        // thread cannot handle heartbeats and votes while it waits.
         let is_backing_off = self
             .last_waited_for_space_at
             .is_some_and(|waited_at| waited_at.elapsed() < CAPACITY_BACKOFF);
@@ -194,6 +196,8 @@ impl RaftEntryLog for RaftCommitLog {
             return true;
         }
 
+        // There is no room. Warn only at the first failure, and start a new backoff if this call
+        // waited.
         if self.last_waited_for_space_at.is_none() {
             tracing::warn!(
                 "entries of the leader are refused: the disk is full, or too far behind"
@@ -207,6 +211,9 @@ impl RaftEntryLog for RaftCommitLog {
 
     fn append(&mut self, entry: &RaftEntryDescriptor, frame: &[u8]) -> io::Result<()> {
         let header = RaftFrameHeader::parse(frame).ok_or(io::ErrorKind::InvalidData)?;
+
+        // A former leader's store must stop accepting messages before it takes another leader's
+        // entries.
         if !self.store.is_following() {
             self.store.close_gate();
             self.store.follow_log().map_err(io_error)?;
@@ -347,9 +354,11 @@ pub struct PersistedRaftState {
 
 impl PersistedRaftState {
     /// Whether the log, which ended at `end` when it was opened, may lack entries that this member
-    /// acknowledged. That is the case if they were only in memory when the machine went down, or if
-    /// entries known to be committed are missing. The store's own files do not show this: they are
-    /// synced later than a vote, and they do not contain the flush mode.
+    /// acknowledged. That is the case if such entries were only in memory when the machine went
+    /// down, or if entries known to be committed are missing.
+    ///
+    /// The store's own files cannot tell this: they may not have been synced yet when the member
+    /// voted, and they do not record the flush mode.
     pub fn may_have_lost(&self, last_shutdown: LastShutdown, end: u64) -> bool {
         let is_memory_lost = match last_shutdown {
             LastShutdown::Clean => false,
@@ -432,9 +441,10 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<PersistedRaftState> {
 
 impl HardStateStore for RaftStateFile {
     fn save(&mut self, state: &HardState) -> io::Result<()> {
-        // The other members may have committed entries that are only in this member's memory. If a
-        // power cut destroys them, that must not look like the loss of entries that this member
-        // acknowledged.
+        // Save a committed position no higher than this member's persisted log. The other members
+        // may have committed entries that are still only in this member's memory. If a power cut
+        // destroyed these entries, a higher position would wrongly suggest that this member had
+        // lost entries that it acknowledged.
         let persisted_offset = if self.sync_flush {
             self.store.flushed_offset()
         } else {

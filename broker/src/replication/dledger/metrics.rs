@@ -10,6 +10,7 @@ impl DLedgerHandle {
     pub(crate) fn write_metrics(&self, page: &mut MetricsPage) {
         let report = self.report();
 
+        // One row for each state, with the value 1 for the current state and 0 for the others.
         let states = [
             DLedgerState::Follower,
             DLedgerState::Candidate,

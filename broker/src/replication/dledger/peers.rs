@@ -27,7 +27,9 @@ impl RaftPeerIdentities {
         }
     }
 
-    /// Records the greeting of a member. An error says why its connection is rejected.
+    /// Records the identity that a member has announced in its greeting. Fails if its segment size
+    /// differs from this member's, so that its connection is rejected. A different flush mode only
+    /// causes a warning.
     pub(super) fn record_handshake(
         &self,
         caller: &RaftHandshakeMemberInfo,
@@ -35,7 +37,8 @@ impl RaftPeerIdentities {
         let previous = {
             let mut identities = self.announced_by_peer_id.lock();
             let previous = identities.insert(caller.id, caller.clone());
-            // The ids of real members are small, so the highest are dropped.
+            // Bound the table, because any program can connect with any id. The ids of real members
+            // are small, so the highest ids are dropped.
             while identities.len() > MAX_IDENTITIES {
                 identities.pop_last();
             }
@@ -46,6 +49,7 @@ impl RaftPeerIdentities {
             return Err(mismatch);
         }
 
+        // Warn once, not at every reconnection.
         let has_other_flush_mode = caller.sync_flush != self.own.sync_flush;
         let is_new_flush_mode = previous.is_none_or(|info| info.sync_flush != caller.sync_flush);
         if has_other_flush_mode && is_new_flush_mode {
@@ -71,8 +75,8 @@ impl RaftPeerIdentities {
         })
     }
 
-    /// The mismatch for which the connections of some member are rejected, if there is such a
-    /// member.
+    /// A segment size mismatch with any member that has sent a greeting. The connections of such a
+    /// member are rejected.
     pub(super) fn config_mismatch(&self) -> Option<RaftPeerSegmentSizeMismatch> {
         let announced = self.announced_by_peer_id.lock();
         announced
@@ -89,7 +93,7 @@ impl RaftPeerIdentities {
     }
 
     /// `flushDiskType` of a member, if it has reported it.
-    pub(super) fn flush(&self, id: u64) -> Option<&'static str> {
+    pub(super) fn flush_disk_type(&self, id: u64) -> Option<&'static str> {
         if id == self.own.id {
             return Some(flush_mode(&self.own));
         }
@@ -150,9 +154,9 @@ mod tests {
     fn a_peer_with_another_flush_mode_is_accepted() {
         let peers = RaftPeerIdentities::new(member(1, 1 << 20, true));
         assert_eq!(peers.record_handshake(&member(2, 1 << 20, false)), Ok(()));
-        assert_eq!(peers.flush(1), Some("SYNC_FLUSH"));
-        assert_eq!(peers.flush(2), Some("ASYNC_FLUSH"));
-        assert_eq!(peers.flush(3), None);
+        assert_eq!(peers.flush_disk_type(1), Some("SYNC_FLUSH"));
+        assert_eq!(peers.flush_disk_type(2), Some("ASYNC_FLUSH"));
+        assert_eq!(peers.flush_disk_type(3), None);
         assert_eq!(peers.address(2).as_deref(), Some("10.0.0.2:10911"));
     }
 }

@@ -1,10 +1,12 @@
-//! The member of a dledger group inside a broker: the thread (the group's thread) that runs
+//! The member of a dledger group inside a broker. A dedicated thread, *the group's thread*, runs
 //! [`RaftMember`] and carries out its decisions.
 //!
 //! Each iteration of its loop handles messages, new frames and ticks, writes the log once, and then
-//! sends messages. Pending responses whose outcome has become unknown are sent **before** the
-//! commit position moves. Otherwise a client could get a success for a message whose place in the
-//! log was taken by a message of another leader.
+//! sends messages.
+//!
+//! After a truncation of the log, the pending send requests are answered with "outcome unknown"
+//! **before** the commit position moves. Otherwise a client could get a success for a message whose
+//! place in the log was taken by a message of another leader.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -49,8 +51,8 @@ use crate::replication::log_health::{CommitLogHealthMonitor, CommitLogHealthSamp
 /// The maximum number of bytes that are appended but not committed. Further messages are rejected
 /// with SYSTEM_BUSY.
 const MAX_UNCOMMITTED_BYTES: u64 = 128 * 1024 * 1024;
-/// The maximum number of ticks that the group's thread makes up for after it could not run for a
-/// while (SIGSTOP, a disk that hangs).
+/// The maximum number of missed ticks that the group's thread runs at once after a pause, such as a
+/// SIGSTOP or a disk that hangs.
 const MAX_TICKS_AT_ONCE: u32 = 5;
 /// How long an admin request waits for the response of the group's thread.
 const DRIVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,8 +60,9 @@ const DRIVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of the check whether the group's thread hangs.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
-/// How long after the return of a member the leader registers again. A member that comes back may
-/// have registered itself as master, and a 4.x name server accepts that.
+/// The delay between the return of a member and the leader's next registration. The returning
+/// member may still have registered as master, which a 4.x name server accepts, so the leader must
+/// overwrite that registration.
 const REGISTER_AFTER: Duration = Duration::from_secs(1);
 /// How often a leader that no name server lists tries to register before it hands over.
 const REGISTRATION_ATTEMPTS: u32 = 3;
@@ -72,7 +75,7 @@ type ReplySender<T> = mpsc::Sender<T>;
 enum RaftDriverEvent {
     Message(InboundRaftMessage),
     /// A connection to or from the member with this id was lost.
-    Lost(u64),
+    PeerLost(u64),
     TransportFailed,
     /// The broker is about to stop: hand over the leadership, and do not seek it again.
     Retire,
@@ -127,8 +130,8 @@ impl RaftDriverInbox {
         events.queue.clear();
     }
 
-    /// Waits for an event, a wake-up or the next tick, and takes the pending events. It always
-    /// yields, so that the transport's tasks get to run.
+    /// Waits for an event, a wake-up or the next tick, and takes the pending events. It yields even
+    /// if there is no need to wait, because the transport's tasks run on the same thread.
     async fn take(&self, mut next_tick: Pin<&mut Sleep>) -> VecDeque<RaftDriverEvent> {
         let has_work = || {
             let events = self.events.lock();
@@ -164,7 +167,7 @@ impl RaftTransportEventHandler for TransportEventForwarder {
     }
 
     fn on_peer_lost(&self, id: u64) {
-        self.inbox.push(RaftDriverEvent::Lost(id));
+        self.inbox.push(RaftDriverEvent::PeerLost(id));
     }
 
     fn on_failure(&self) {
@@ -282,10 +285,14 @@ impl DLedgerHandle {
         let sync_flush = broker.node.settings.raw_config.flush_disk_type
             == config::broker::FlushDiskType::SyncFlush;
         let inbox = Arc::new(RaftDriverInbox::default());
+
+        // Connect the store to the group's thread, and open the Raft member on its log.
         let gate = install_store_hooks(&store, &inbox);
         let (member, visible_phy_offset) =
             open_member(broker, &prepared, &config, gate, sync_flush)?;
 
+        // Start the connections to the other members. They run on the runtime of the group's
+        // thread.
         let identity = RaftHandshakeMemberInfo {
             id: config.self_id,
             dledger_group: config.group.clone(),
@@ -306,6 +313,8 @@ impl DLedgerHandle {
             Arc::clone(&broker.node.tls),
         )?;
 
+        // The driver runs the member. It shares its status and its failure with the returned
+        // handle.
         let status = Arc::new(Mutex::new(None));
         let failure = Arc::new(Mutex::new(None));
         let election_timeout = broker.node.settings.election_timeout.duration();
@@ -411,8 +420,11 @@ impl DLedgerHandle {
         report
     }
 
-    /// The row of one member in the response to DLEDGER_STATUS.
+    /// The row of the member `id` in the response to DLEDGER_STATUS.
     fn member_report(&self, status: &RaftStatus, id: u64) -> DLedgerMember {
+        // `status.peers` has the progress of the other members, as far as this member knows it.
+        // This member reports its own state, and a member of unknown progress is reported as
+        // inactive.
         let peer = status.peers.iter().find(|peer| peer.id == id);
         let (match_index, is_active, may_vote_and_ack, may_lead) = match peer {
             Some(peer) => (
@@ -430,8 +442,11 @@ impl DLedgerHandle {
             None => (0, false, false, false),
         };
 
-        let flush_disk_type = self.peers.flush(id).unwrap_or_default();
+        let flush_disk_type = self.peers.flush_disk_type(id).unwrap_or_default();
         let address = status.membership.addresses.get(&id);
+
+        // The lag is the part of this member's log that follows the last entry of the member `id`.
+        // If that entry is unknown, it is the whole log.
         let match_end = self.store.entry_end(match_index).ok().flatten();
         let replicated_offset = match_end.unwrap_or(self.store.min_phy_offset());
         let lag_bytes = self
@@ -491,8 +506,8 @@ impl DLedgerHandle {
                 continue;
             };
 
-            // Retry first: a name server that has just come back may simply have heard from the
-            // other member sooner.
+            // Try to register a few more times before handing over: a name server that has just
+            // come back may simply have heard from the other member sooner.
             broker.node.registrar.register_all();
             attempts += 1;
             if attempts > REGISTRATION_ATTEMPTS {
@@ -583,8 +598,10 @@ fn install_store_hooks(
     gate
 }
 
-/// Creates the Raft member from the log and the state file. Also returns the position up to which
-/// clients see the log, which the state file saves as the committed position.
+/// Creates the Raft member from the log and the state file.
+///
+/// Also returns the shared position up to which clients see the log. The caller advances it, and
+/// the state file saves it as the committed position.
 fn open_member(
     broker: &BrokerState,
     prepared: &DLedgerStartupState,
@@ -603,8 +620,8 @@ fn open_member(
         sync_flush,
     );
 
-    // The state file is in the directory of the log. If that directory was replaced by an older
-    // copy, both lack the votes and the entries of the time in between.
+    // Besides a crash, a replaced log may have lost entries. The state file is in the directory of
+    // the log, so an older copy of that directory lacks both the newer entries and the newer votes.
     let may_have_lost_entries = prepared.raft_state.as_ref().is_some_and(|state| {
         store.was_log_replaced()
             || state.may_have_lost(store.last_shutdown(), store.written_offset())
@@ -627,8 +644,8 @@ fn open_member(
     let member =
         RaftMember::new(settings, hard_state, log, state_file, gate).map_err(io::Error::other)?;
 
-    // From now on the member has a state file. If that file is lost, the member must not start as a
-    // restored backup again.
+    // From now on the member has a state file, so remove the marker of a restored backup. Otherwise
+    // a member that lost its state file would start as a restored backup again.
     match fs::remove_file(prepared.directory.join(store::RESTORED)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok((member, visible_phy_offset)),
@@ -638,9 +655,9 @@ fn open_member(
 /// The initial hard state of a member whose log was restored from a backup, or `None` if the log is
 /// empty.
 ///
-/// The member has no votes, and it may lack entries that other members have restored. So it is like
-/// a member with an empty volume: the new group needs all its members once, and the member with the
-/// longest log wins.
+/// The member has no record of its votes, and it may lack entries that other members have restored.
+/// So it is treated like a member with an empty volume: the first election needs all members of the
+/// group, and the member with the longest log wins.
 fn restored_state(store: &MessageStore, membership: &Membership) -> Option<HardState> {
     let last_entry = store.last_entry();
     (last_entry.index > 0).then(|| HardState {
@@ -668,19 +685,19 @@ fn spawn_watchdog_thread(
     })
 }
 
-/// Makes the broker give up the master role if the group's thread hangs. The other members then
-/// elect another leader, so this broker must not stay master, above all not at the name servers.
+/// Makes the broker give up the master role if the group's thread hangs. The other members will
+/// elect another leader, and this broker must not keep registering as master with the name servers.
 fn step_down_if_stalled(watchdog: &RaftDriverWatchdog, broker: &BrokerState) {
     if !watchdog.is_stalled() {
         return;
     }
 
-    let mut is_deposed = watchdog.deposed();
+    let mut has_stepped_down = watchdog.lock_step_down_flag();
     if broker.node.role.role() != role::ReplicaRole::Master {
         return;
     }
 
-    *is_deposed = true;
+    *has_stepped_down = true;
     tracing::warn!(
         "the thread of this dledger member hangs, most likely because of its disk: it is no longer treated as leader"
     );
@@ -752,8 +769,10 @@ impl RaftDriver {
         self.watchdog.end();
     }
 
-    /// The event loop of the member. It blocks its thread between the waits for events, for example
-    /// to sync the hard state.
+    /// The event loop of the member. Returns when it is told to stop, or when the member fails.
+    ///
+    /// Although it is `async`, it blocks its thread between the waits for events, for example to
+    /// sync the hard state.
     async fn run(&mut self) -> Result<(), RaftMemberError> {
         let membership = self.member.status().membership;
         self.connect(&membership);
@@ -764,6 +783,8 @@ impl RaftDriver {
             if timer.deadline() != next_tick {
                 timer.as_mut().reset(next_tick);
             }
+
+            // Handle the events from the other members and from the broker.
             let events = self.inbox.take(timer.as_mut()).await;
             for event in events {
                 if self.handle_event(event)?.is_break() {
@@ -772,13 +793,19 @@ impl RaftDriver {
                 self.process_output().await?;
             }
 
+            // Propose the frames that the send path has appended meanwhile, and advance the Raft
+            // clock.
             self.member.propose_pending()?;
             let has_ticked = self.run_due_ticks(&mut next_tick)?;
             self.process_output().await?;
 
+            // Tell the watchdog that this thread is alive, and undo its step-down if the thread had
+            // hung.
             self.watchdog.beat();
             self.restore_role()?;
 
+            // Do the periodic work after a tick. Publish the status then too, or sooner if it has
+            // changed.
             let is_status_stale = std::mem::take(&mut self.is_status_stale);
             if has_ticked {
                 self.compact()?;
@@ -787,7 +814,7 @@ impl RaftDriver {
                 let status = self.member.status();
                 if has_ticked && self.leader_term.is_some() {
                     self.promote_learners(&status)?;
-                    self.reregister(&status);
+                    self.register_after_peer_returns(&status);
                 }
                 *self.status.lock() = Some(status);
             }
@@ -801,7 +828,7 @@ impl RaftDriver {
             RaftDriverEvent::Message(inbound) => {
                 self.member.step(inbound.message, &inbound.entry_bytes)?
             }
-            RaftDriverEvent::Lost(id) => self.member.peer_lost(id),
+            RaftDriverEvent::PeerLost(id) => self.member.peer_lost(id),
             RaftDriverEvent::TransportFailed => {
                 let reason = "the connections to the other members panicked; see the log";
                 return Err(RaftMemberError::State(reason));
@@ -867,9 +894,12 @@ impl RaftDriver {
         }
     }
 
-    /// Carries out the decisions of the member.
+    /// Carries out the decisions of the member: a truncation, a new role, a new commit position, a
+    /// new membership, and the messages to send.
     fn apply_actions(&mut self, actions: RaftPendingActions) -> Result<(), RaftMemberError> {
-        // This must precede the commit position; see the module's documentation.
+        // After a truncation, other messages may take the place of those that are pending. So
+        // answer the pending send requests before the commit position moves, which would report
+        // them as successful.
         if actions.truncated_phy_offset.is_some() {
             self.mark_pending_unknown();
         }
@@ -878,12 +908,15 @@ impl RaftDriver {
         if let Some(role) = actions.new_role {
             self.change_role(role)?;
         }
+
+        // A replica whose log was emptied has outdated offsets until it has caught up again.
         if actions.was_log_reset
             && let Some(broker) = self.broker.upgrade()
         {
             broker.metadata_sync.set_initial_copy(true);
         }
 
+        // Make the newly committed messages visible to clients.
         if let Some(commit) = actions.new_commit {
             let position = commit.end_phy_offset;
             let previous_position = self
@@ -896,7 +929,10 @@ impl RaftDriver {
         if let Some(membership) = actions.new_membership {
             self.connect(&membership);
         }
-        self.become_master();
+
+        // Both steps wait for something, so they are retried on every call: a leader for the
+        // messages of earlier leaders, and a follower for its leader's address.
+        self.try_become_master();
         self.update_master_address();
 
         for message in actions.messages {
@@ -943,11 +979,12 @@ impl RaftDriver {
                 .try_for_each(|entry| log.read(entry, bytes))
         });
         let is_queued = result.unwrap_or_else(|error| {
-    // Retention has deleted the entries meanwhile, or a read failed. The follower will learn where
-    // the log begins now.
-            tracing::warn!(%error, member = display_name(self.id, message.to), "entries were not sent");
-    false
-});
+            // Retention has deleted the entries meanwhile, or a read failed. In the first case the
+            // follower will be told where the log begins now.
+            let member = display_name(self.id, message.to);
+            tracing::warn!(%error, member, "entries were not sent");
+            false
+        });
 
         if !is_queued && !message.entries.is_empty() {
             self.member.peer_lost(message.to);
@@ -968,8 +1005,8 @@ impl RaftDriver {
         }
 
         if !peers.contains_key(&self.id) {
-            // This member does not belong to the group, or not yet. The configured members may know
-            // a newer membership.
+            // This member does not belong to the group, or not yet. Connect to the configured
+            // members instead, because they may know a newer membership.
             peers = self.configured_peers.clone();
         }
         self.transport.set_peers(&peers);
@@ -997,8 +1034,8 @@ impl RaftDriver {
         }
         self.set_non_leader_role(role, term, leader);
 
-        // This comes last, because it waits for the thread that is writing, which may itself wait
-        // for a disk that hangs.
+        // Switch the store to the follower's mode last, because that waits for the thread that is
+        // writing, which may itself wait for a disk that hangs.
         if role != RaftRole::Elected {
             self.store.follow_log().map_err(io::Error::other)?;
         }
@@ -1014,6 +1051,9 @@ impl RaftDriver {
         let leadership = Leadership::of(&broker);
         let term = term.max(1);
         let is_undecided = broker.node.role.role() == role::ReplicaRole::Undecided;
+
+        // A removed member has no role. Neither has a broker that has not learned of any leader
+        // yet.
         if role == RaftRole::Removed || (is_undecided && leader.is_none()) {
             return leadership.withdraw(term);
         }
@@ -1040,17 +1080,17 @@ impl RaftDriver {
     /// If the watchdog took the broker's role away while this thread hung, gives the broker the
     /// role that its member has now.
     fn restore_role(&mut self) -> Result<(), RaftMemberError> {
-        let was_deposed = std::mem::take(&mut *self.watchdog.deposed());
-        if !was_deposed {
+        let has_stepped_down = std::mem::take(&mut *self.watchdog.lock_step_down_flag());
+        if !has_stepped_down {
             return Ok(());
         }
 
         if let Some(leader_term) = &mut self.leader_term {
             leader_term.is_master = false;
-            // The gate opens again when all appended entries are committed, and so part of the
-            // state.
+            // This member still leads. Close the gate, so that the broker becomes master again only
+            // when all appended entries are committed, and thus part of its state.
             self.store.close_gate();
-            self.become_master();
+            self.try_become_master();
             return Ok(());
         }
         let state = self.member.role();
@@ -1079,7 +1119,7 @@ impl RaftDriver {
 
     /// If this member leads, makes the broker the master of its group once all messages of earlier
     /// leaders are in their queues.
-    fn become_master(&mut self) {
+    fn try_become_master(&mut self) {
         let Some(LeaderTerm { term, is_master }) = self.leader_term else {
             return;
         };
@@ -1121,8 +1161,8 @@ impl RaftDriver {
         }
     }
 
-    /// Lets retention delete the entries that are applied. When retention has deleted some, the
-    /// member drops its old memberships.
+    /// Lets retention delete the entries that are applied. If retention has deleted entries since
+    /// the last call, tells the member, which then drops the memberships that it no longer needs.
     fn compact(&mut self) -> Result<(), RaftMemberError> {
         let first_needed_index = self.member.compactable();
         if first_needed_index != self.first_retained_index {
@@ -1160,8 +1200,9 @@ impl RaftDriver {
         Ok(())
     }
 
-    /// Registers with the name servers some time after a member came back ([`REGISTER_AFTER`]).
-    fn reregister(&mut self, status: &RaftStatus) {
+    /// Makes this leader register with the name servers [`REGISTER_AFTER`] after an inactive member
+    /// has become active, because that member may have registered as master.
+    fn register_after_peer_returns(&mut self, status: &RaftStatus) {
         let active_peers: BTreeSet<u64> = status
             .peers
             .iter()

@@ -59,18 +59,18 @@ const ENTRY_RECEIVE_BYTES: usize = 8 * 1024 * 1024;
 const CONTROL_RECEIVE_BYTES: usize = 1024 * 1024;
 /// The bytes that each message is charged against the receive budget in addition to its size.
 const MESSAGE_OVERHEAD_BYTES: usize = 512;
-/// The maximum number of connections that have not sent a greeting. A further one closes the
-/// oldest.
+/// The maximum number of connections that have not sent a greeting yet. At this limit, a new
+/// connection closes the oldest of them.
 const MAX_PENDING_HANDSHAKES: usize = 16;
-/// The maximum number of connections from ids that this member does not know (yet). A further one
-/// closes the oldest.
+/// The maximum number of connections from ids that this member does not know (yet). At this limit,
+/// a new connection closes the oldest of them.
 const MAX_UNKNOWN_PEERS: usize = 8;
 /// Size of the read buffer of each connection.
 const READ_BUFFER: usize = 256 * 1024;
 /// Small queued messages are combined into one write of up to this many bytes.
 const WRITE_BYTES: usize = 64 * 1024;
-/// The buffer size for an encoded message without its frames. Most messages fit.
-const ENVELOPE: usize = 512;
+/// The buffer size that is reserved for an encoded message without its frames. Most messages fit.
+const ENVELOPE_BYTES: usize = 512;
 /// At most one warning about refused connections is logged in this time.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -245,7 +245,8 @@ impl RaftPeerTransport {
         }
     }
 
-    /// Starts the tasks that keep the outgoing connections to a member open.
+    /// Starts the tasks that keep the outgoing connections to a member open: one task with its own
+    /// outbox for each channel. Cancelling the returned peer's `stop` token ends them.
     fn start_peer(&self, id: u64, address: &str) -> OutboundPeer {
         let stop = CancellationToken::new();
         let outboxes = RaftChannelKind::ALL.map(|channel| {
@@ -281,8 +282,11 @@ impl RaftPeerTransport {
         }
     }
 
-    /// Queues a message without waiting; the message may get lost. `append_frames` appends the
-    /// frames of its entries. Returns false if the member is unknown or its outbox is full.
+    /// Queues a message without waiting; the message may still get lost. `append_frames` appends
+    /// the frames of its entries to the encoded message.
+    ///
+    /// Returns `Ok(false)` if the message is dropped because the member is unknown or its outbox is
+    /// full. Fails only if `append_frames` does.
     pub fn send(
         &self,
         message: &RaftPeerMessage,
@@ -298,17 +302,19 @@ impl RaftPeerTransport {
             }
         };
 
-        // The first 8 bytes are the lengths of the message and of its frames.
+        // Encode the message after an 8-byte prefix, which holds the length of the message and the
+        // length of its frames (4 bytes each).
         let frames_len = message.frames_len();
-        let mut bytes = Vec::with_capacity(ENVELOPE + usize::try_from(frames_len).unwrap_or(0));
+        let mut bytes =
+            Vec::with_capacity(ENVELOPE_BYTES + usize::try_from(frames_len).unwrap_or(0));
         bytes.resize(8, 0);
         message.encode(&mut bytes);
-        let length = (bytes.len() - 8) as u32;
-        bytes[..4].copy_from_slice(&length.to_be_bytes());
+        let message_len = (bytes.len() - 8) as u32;
+        bytes[..4].copy_from_slice(&message_len.to_be_bytes());
         bytes[4..8].copy_from_slice(&(frames_len as u32).to_be_bytes());
 
-        // This check comes before the frames are read, so that an unreachable member costs no
-        // reads.
+        // Check for room before the frames are read from the log, so that an unreachable member
+        // causes no reads.
         if outbox.is_full(bytes.len() + frames_len as usize) {
             return Ok(false);
         }
@@ -349,7 +355,8 @@ impl PeerConnector {
                     }
                     set_socket_options(stream.socket());
 
-                    // Messages that waited for a connection are stale.
+                    // Drop the messages that were queued while there was no connection, because
+                    // they are stale. Then send new ones until the connection breaks.
                     self.outbox.clear();
                     if write(&mut stream, &self.greeting).await {
                         send_loop(&mut stream, &self.outbox).await;
@@ -359,8 +366,9 @@ impl PeerConnector {
                     disconnected_at = Instant::now();
                 }
                 Err(error) => {
-                    // Only one of the two connections logs the failure, and not at once, because
-                    // the members of a group start one after the other.
+                    // Of the two connections to the member, only the control connection logs the
+                    // failure. It waits a while first, because the members of a group start one
+                    // after the other.
                     let should_log = self.channel == RaftChannelKind::Control
                         && disconnected_at.elapsed() >= ABSENT_AFTER;
                     if should_log && log_throttle.record_failure(Instant::now(), &error.to_string())
@@ -494,8 +502,12 @@ impl InboundRaftConnections {
         }
     }
 
-    /// Registers a connection after its greeting, and returns the receive budget for its messages.
-    /// Returns `None` if a later connection of the same member has already sent its greeting.
+    /// Registers a connection after its greeting as the current one of member `id` on this channel,
+    /// and returns the receive budget for its messages.
+    ///
+    /// Returns `None` if the connection must close: either it was evicted while it waited for its
+    /// greeting, or a later connection of the same member and channel has already sent its
+    /// greeting.
     fn complete_handshake(
         &mut self,
         accept_sequence: u64,
@@ -527,6 +539,7 @@ impl InboundRaftConnections {
         }
         self.established.insert(key, connection);
 
+        // All unknown ids share one budget, so that they cannot use unlimited memory.
         let budget_id = if is_known_peer { id } else { UNKNOWN_PEER_ID };
         let budget = self
             .receive_budgets
@@ -643,7 +656,8 @@ async fn accept(listener: TcpListener, acceptor: Arc<RaftConnectionAcceptor>) {
         ));
         runtime::task::spawn(report_panic(task, handler));
 
-        // A replaced connection must close before the next one takes a descriptor.
+        // Yield, so that a connection that was just evicted closes before the next one takes a file
+        // descriptor.
         tokio::task::yield_now().await;
     }
 }
@@ -708,6 +722,8 @@ async fn serve_connection(
     accept_sequence: u64,
 ) -> Result<(), RaftPeerDisconnectReason> {
     set_socket_options(&stream);
+
+    // The TLS handshake and the greeting share one timeout. The TLS context logs its own errors.
     let receive_greeting = async {
         let tls_stream = acceptor
             .tls
@@ -738,6 +754,9 @@ async fn serve_connection(
         .inbound
         .lock()
         .complete_handshake(accept_sequence, caller.id, channel);
+
+    // Without a budget, the connection has been evicted or replaced by a newer one, so it just
+    // ends.
     match budget {
         Some(budget) => {
             receive_messages(&mut stream, caller.id, channel, &budget, &*acceptor.handler).await
@@ -766,6 +785,9 @@ async fn read_bytes(stream: &mut (impl AsyncRead + Unpin), length: usize) -> io:
 
 /// Reads the messages of the member `id` and passes them to `handler`, until the connection breaks
 /// or a message is invalid.
+///
+/// On the wire, each message consists of its length (4 bytes), the length of its frames (4 bytes),
+/// the encoded message, and its frames. It is read only when the member's `budget` has room for it.
 async fn receive_messages(
     stream: &mut BufReader<MaybeTlsStream>,
     id: u64,
@@ -787,7 +809,9 @@ async fn receive_messages(
             return Err(invalid_message());
         }
 
-        // A decoded message is less than twice as long as its encoding.
+        // Wait until the budget has room for the memory that this message will use. A decoded
+        // message is less than twice as long as its encoding. A message larger than the whole
+        // budget is charged only that much, so that it does not wait forever.
         let memory_bytes = MESSAGE_OVERHEAD_BYTES + 2 * message_len + frames_len as usize;
         let charged_bytes = memory_bytes.min(receive_budget_bytes(channel));
         let permit = Arc::clone(budget)
@@ -795,6 +819,8 @@ async fn receive_messages(
             .await
             .map_err(io::Error::other)?;
 
+        // The message must match its connection (sender and channel) and the announced length of
+        // its frames.
         let message = RaftPeerMessage::decode(&read_bytes(stream, message_len).await?)
             .filter(|m| m.from == id && m.frames_len() == u64::from(frames_len))
             .filter(|m| RaftChannelKind::of(m.kind) == channel)

@@ -1,9 +1,9 @@
 //! Lets a master catch up with its slaves before it serves.
 //!
-//! A master that starts copies back the end of the log that it lost in a power cut, and the
-//! progress that consumers and delayed messages have made on a slave meanwhile. Until then it is
-//! neither master nor registered. A master does the same after it was frozen for so long that a
-//! slave may have acted for it.
+//! A starting master copies back the end of the log that it lost in a power cut. It also copies the
+//! consumer offsets and the progress of delayed messages that a slave has recorded meanwhile. Until
+//! then it is neither master nor registered. A master does the same after it was frozen for so long
+//! that a slave may have acted for it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -30,7 +30,7 @@ use super::peer::{self, PeerReplicationInfo};
 use super::protocol::HaStreamStartPosition;
 use super::{HaContext, InSyncReplicaPolicy, TICK, metadata_sync, missing_log, slave};
 
-/// Content of the file `unsettled` if the volume was empty.
+/// The content of the [marker file](marker_path) if the volume was empty.
 const VOLUME_LOST: &[u8] = b"volume lost";
 /// The shortest lease of a master. A busy machine may pause a process for less time than this.
 const MIN_LEASE: Duration = Duration::from_secs(3);
@@ -66,8 +66,8 @@ fn marker_path(config: &BrokerConfig) -> PathBuf {
     Path::new(&config.store_path_root_dir).join("unsettled")
 }
 
-/// Whether the volume was empty at this start or when the marker file was written. In that case the
-/// metadata was lost too, even if a part of the log has been copied back since.
+/// Whether the volume was empty at this start (`was_empty`), or when the marker file was written.
+/// In that case the metadata was lost too, even if a part of the log has been copied back since.
 fn is_volume_lost(config: &BrokerConfig, was_empty: bool) -> io::Result<bool> {
     if was_empty {
         return Ok(true);
@@ -116,8 +116,9 @@ struct SlavePoll {
     rocketcluster_slaves: Vec<String>,
     /// The main addresses of the slaves that are Apache RocketMQ brokers.
     apache_slaves: Vec<String>,
-    /// The RocketCluster slaves whose logs may contain records that this broker's log has replaced
-    /// by others. Their progress is not copied, because it would skip the new records.
+    /// The RocketCluster slaves whose logs differ from this broker's log, or could not be compared
+    /// with it. Their progress is not copied, because it may refer to other records, and would then
+    /// skip records here.
     diverged_slaves: Vec<String>,
     /// The main address and the response of the RocketCluster slave with the longest matching log.
     longest_log_slave: Option<(String, PeerReplicationInfo)>,
@@ -139,11 +140,13 @@ impl SlavePoll {
         summary
     }
 
-    /// Records how the log of the slave at `address` compares with this broker's log.
+    /// Records how the log of the slave at `address` compares with this broker's log. The slave
+    /// counts as responding unless the comparison has failed.
     fn record_comparison(&mut self, address: String, comparison: SlaveLogComparison) {
         match comparison {
-            // An Apache slave cannot return messages. It is enough that it responds.
-            SlaveLogComparison::Stock => {
+            // An Apache slave cannot send its log back to the master, so its response is all that
+            // can be expected.
+            SlaveLogComparison::Apache => {
                 self.responding_slaves += 1;
                 self.apache_slaves.push(address);
             }
@@ -165,6 +168,8 @@ impl SlavePoll {
             }
             SlaveLogComparison::Unknown(error) => {
                 tracing::warn!(address, %error, "cannot compare the log with that of a slave");
+
+                // To be safe, treat the slave as diverged, so that its progress is not copied.
                 self.rocketcluster_slaves.push(address.clone());
                 self.diverged_slaves.push(address);
                 self.has_log_comparison_error = true;
@@ -177,17 +182,20 @@ impl SlavePoll {
 /// Whether the responses of this poll allow the master to serve.
 ///
 /// `may_lack_messages` says whether acknowledged messages may be missing. `may_be_new` says whether
-/// the store is empty and no slave is expected.
+/// the store is empty and no slave is expected. `is_sync` says whether this is a synchronous
+/// master.
 fn may_serve(poll: &SlavePoll, may_lack_messages: bool, may_be_new: bool, is_sync: bool) -> bool {
     if poll.responding_slaves > 0 {
         return true;
     }
     match (poll.name_server_answered, poll.registered_slaves) {
-        // No slave is registered: either the group is new, or its slaves lost power, too, and are
-        // not up yet.
+        // No slave is registered: either the group is new, or its slaves lost power too and are not
+        // up yet. Only a synchronous master that may lack messages waits for them.
         (true, 0) => may_be_new || !(is_sync && may_lack_messages),
         // A slave that does not answer may have messages that are missing here.
         (true, _) => !may_lack_messages,
+
+        // No name server answered, so it is unknown whether there are slaves.
         (false, _) => false,
     }
 }
@@ -204,7 +212,8 @@ pub(super) async fn run(node: &HaContext) {
     let is_sync = config.broker_role == BrokerRole::SyncMaster;
     become_master(node, is_sync, may_have_lost(config, &broker.store)).await;
 
-    // The lease expires only if this process was frozen.
+    // Keep renewing the lease. It expires only if this process was frozen, and then a slave may
+    // have acted for this master, so step down and catch up again.
     loop {
         while broker
             .state_log
@@ -295,7 +304,8 @@ impl<'a> CatchUp<'a> {
         }
     }
 
-    /// Polls the slaves until this broker may serve, and returns the last poll.
+    /// Polls the slaves, and copies back their log and metadata, until this broker has caught up or
+    /// may give up waiting. Returns the last poll.
     async fn run(mut self) -> SlavePoll {
         let node = self.node;
         let config = &node.broker.node.settings.raw_config;
@@ -304,10 +314,13 @@ impl<'a> CatchUp<'a> {
             let mut problem = poll.summary();
             let mut is_caught_up = self.has_enough_responses(&poll);
 
+            // Copy back what this broker lacks from the slave with the longest log: first the log,
+            // and then the metadata.
             if let Some((address, info)) = &poll.longest_log_slave {
                 match self.recover_log(address, info).await {
+                    // The slave has nothing that is missing here.
                     Ok(0) => {}
-                    // Another slave may have even more.
+                    // Some bytes were copied. Poll again, because another slave may have even more.
                     Ok(_) => continue,
                     Err(error) => {
                         is_caught_up = false;
@@ -320,12 +333,15 @@ impl<'a> CatchUp<'a> {
                 }
             }
 
+            // A broker that started without its log has caught up only when it has a slave's whole
+            // log.
             let is_log_missing = self.is_log_missing(&poll);
             if is_caught_up && !is_log_missing {
                 return poll;
             }
 
-            // After the timeout, the master goes on waiting only if serving could lose messages.
+            // After the timeout, serve without having caught up, unless that could lose messages.
+            // `masterCatchUpGoOn` accepts even that risk.
             let has_timed_out = self.has_timed_out();
             let risks_data_loss = is_log_missing || self.may_lack_sync_messages();
             if has_timed_out && (!risks_data_loss || config.master_catch_up_go_on) {
@@ -352,7 +368,8 @@ impl<'a> CatchUp<'a> {
     fn has_enough_responses(&self, poll: &SlavePoll) -> bool {
         let total_replicas = self.node.broker.node.config().total_replicas.unsigned_abs() as usize;
 
-        // A slave that has not responded yet may have more messages than the others.
+        // Until the timeout, wait for every slave that has not responded or could not be compared,
+        // because it may have more messages than the others.
         let expected_slaves = poll.registered_slaves.max(total_replicas - 1);
         let lacks_responses =
             self.may_lack_sync_messages() && poll.responding_slaves < expected_slaves;
@@ -413,8 +430,8 @@ impl<'a> CatchUp<'a> {
         Ok(())
     }
 
-    /// Whether this broker was allowed to start without its log only because it could copy one, and
-    /// does not have the whole log of a slave yet.
+    /// Whether this broker still lacks its log. A broker whose log was missing is allowed to start
+    /// only because it can copy one, so it must have the whole log of a slave before it serves.
     fn is_log_missing(&self, poll: &SlavePoll) -> bool {
         let broker = &self.node.broker;
         let has_whole_copy = poll.longest_log_slave.as_ref().is_some_and(|(_, slave)| {
@@ -445,8 +462,9 @@ impl<'a> CatchUp<'a> {
     }
 }
 
-/// Asks these slaves to follow this master, and waits briefly until one of them does. They are up
-/// and know this address, so no message need be answered with SLAVE_NOT_AVAILABLE.
+/// Asks these slaves to follow this master, and waits briefly until one of them does. The slaves
+/// are known to be up, so this short wait saves the first messages from being answered with
+/// SLAVE_NOT_AVAILABLE.
 async fn wait_for_replica(node: &HaContext, slaves: &[String]) {
     let broker = &node.broker;
     broker.node.allow_slaves(true);
@@ -481,7 +499,8 @@ fn start_serving(broker: &BrokerState, may_lack_messages: bool) {
     tracing::info!(end = broker.store.written_offset(), "serving as master");
     let leadership = Leadership::of(broker);
     let prepared = leadership.prepare();
-    // Log the recovered progress first: slaves give up their own as soon as they see this role.
+    // Write the recovered progress to the log before taking the role: slaves discard their own
+    // progress as soon as they see a master.
     broker.state_log.tick();
     leadership.lead(prepared, 0);
 }
@@ -537,7 +556,8 @@ async fn poll_slaves(node: &HaContext) -> SlavePoll {
     // All slaves are asked at the same time, so that an unreachable one costs only one timeout.
     let mut comparisons = JoinSet::new();
     for client_address in slaves.into_keys() {
-        // Name servers return addresses for clients, which may be unreachable from here.
+        // Name servers return addresses for clients, which may be unreachable from here. So use the
+        // slave's address for brokers if it is known.
         let broker_address = node.broker.replicas.address_for_brokers(&client_address);
         let address = broker_address.unwrap_or(client_address);
         let broker = Arc::clone(&node.broker);
@@ -583,8 +603,8 @@ pub(super) async fn prepare_recovery(
     };
     let equal_until = match divergence::compare(store, &slave_log, info).await? {
         CommitLogComparison::Same => return Ok(true),
-        CommitLogComparison::Until(position) => Some(position),
-        CommitLogComparison::Nothing => None,
+        CommitLogComparison::SameUntil(position) => Some(position),
+        CommitLogComparison::NothingInCommon => None,
     };
 
     // The master's log is the valid one. The slave will truncate its own where they differ.
@@ -597,7 +617,10 @@ pub(super) async fn prepare_recovery(
 }
 
 /// Copies the part of a slave's log that lies past the end of this broker's log. Returns the number
-/// of copied bytes.
+/// of copied bytes, which is 0 if the slave's log does not continue this one.
+///
+/// Fails if the copy ends before the slave's confirmed offset. The complete messages that were
+/// copied until then are kept.
 async fn recover_log_tail(
     node: &HaContext,
     address: &str,
@@ -624,7 +647,7 @@ async fn recover_log_tail(
     )
     .await;
 
-    // Only complete messages are kept.
+    // The copy may have ended in the middle of a message. Remove that part, even after an error.
     let last_message_end = store.confirm_offset();
     if last_message_end < store.written_offset() {
         let blocking_store = Arc::clone(store);

@@ -15,11 +15,11 @@ use store::MessageStore;
 use super::error::ReplicationError;
 use super::peer::{self, MAX_RANGE_BYTES, PeerReplicationInfo};
 
-/// The number of bytes that are compared at the end of the part that both logs have, and at most at
-/// the beginning of a message.
-const WINDOW: u64 = 64 << 10;
+/// The number of bytes that are compared at the end of the range that both logs have. It also
+/// limits the bytes that are compared at the beginning of a message.
+const WINDOW_BYTES: u64 = 64 << 10;
 /// The number of bytes that are compared at the beginning of each file.
-const HEAD: u64 = 4 << 10;
+const FILE_HEAD_BYTES: u64 = 4 << 10;
 
 /// Result of comparing this broker's log with another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,9 +27,9 @@ pub(super) enum CommitLogComparison {
     /// The logs are equal as far as both go.
     Same,
     /// The logs are equal up to this position, the end of a message, and differ after it.
-    Until(u64),
+    SameUntil(u64),
     /// The logs have nothing in common, or one of them has already deleted the common part.
-    Nothing,
+    NothingInCommon,
 }
 
 /// The broker whose log is compared with this broker's log, by asking it for checksums.
@@ -44,24 +44,26 @@ pub(super) async fn compare(
     other: &PeerLogClient<'_>,
     info: &PeerReplicationInfo,
 ) -> Result<CommitLogComparison, ReplicationError> {
+    // Only the range that both logs have can be compared.
     let low = store.min_phy_offset().max(info.min_phy_offset);
     let high = store.written_offset().min(info.written_offset);
     if high <= low {
-        return Ok(CommitLogComparison::Nothing);
+        return Ok(CommitLogComparison::NothingInCommon);
     }
 
     if has_same_tail(store, other, low, high).await? {
         return Ok(CommitLogComparison::Same);
     }
 
+    // Find where the logs begin to differ: first the file, and then the record in that file.
     let (from, to) = last_common_file(store, other, low, high).await?;
     let common_end = last_common_record_end(store, other, from, to).await?;
     Ok(if common_end >= high {
         CommitLogComparison::Same
     } else if common_end > low {
-        CommitLogComparison::Until(common_end)
+        CommitLogComparison::SameUntil(common_end)
     } else {
-        CommitLogComparison::Nothing
+        CommitLogComparison::NothingInCommon
     })
 }
 
@@ -75,7 +77,7 @@ async fn has_same_tail(
     low: u64,
     high: u64,
 ) -> Result<bool, ReplicationError> {
-    let mut window = WINDOW;
+    let mut window = WINDOW_BYTES;
     loop {
         let from = high.saturating_sub(window).max(low);
         if !is_zero(store, from, high).await? {
@@ -98,7 +100,7 @@ async fn last_common_file(
 ) -> Result<(u64, u64), ReplicationError> {
     let file_size = store.segment_size();
     let file_heads: Vec<(u64, u64)> = (low / file_size..high.div_ceil(file_size))
-        .map(|n| (n * file_size, (n * file_size + HEAD).min(high)))
+        .map(|n| (n * file_size, (n * file_size + FILE_HEAD_BYTES).min(high)))
         .collect();
 
     Ok(match last_same_range(store, other, &file_heads).await? {
@@ -106,8 +108,8 @@ async fn last_common_file(
             let (file_start, _) = file_heads[index];
             (file_start, (file_start + file_size).min(high))
         }
-        // The first file differs in its first bytes, but a few messages before the difference may
-        // be equal.
+        // Even the first file differs within its first bytes. Search these bytes, because a few
+        // messages before the difference may be equal.
         None => file_heads[0],
     })
 }
@@ -123,10 +125,11 @@ async fn last_common_record_end(
     let reader = Arc::clone(store);
     let records = spawn_blocking(move || reader.record_ranges(from, to)).await??;
 
-    // The first bytes of a message contain the checksum of its body.
+    // It is enough to compare the first bytes of each message, because they contain the checksum of
+    // its body.
     let record_heads: Vec<(u64, u64)> = records
         .iter()
-        .map(|&(begin, end)| (begin, end.min(begin + WINDOW)))
+        .map(|&(begin, end)| (begin, end.min(begin + WINDOW_BYTES)))
         .collect();
     let Some(index) = last_same_range(store, other, &record_heads).await? else {
         return Ok(from);
@@ -136,16 +139,16 @@ async fn last_common_record_end(
     Ok(match records.get(index + 1) {
         Some(&(next_begin, _)) => next_begin,
         // A blank record fills the rest of its file.
-        None if end - begin == BLANK => to,
+        None if end - begin == BLANK_HEADER_BYTES => to,
         None => end,
     })
 }
 
 /// The size of the header of a blank record, in bytes.
-const BLANK: u64 = 8;
+const BLANK_HEADER_BYTES: u64 = 8;
 
-/// The beginning of the first file that is missing here and that the other broker has. The log must
-/// be copied again from there.
+/// The start of the first file that is missing in the middle of this broker's log, if the other
+/// broker has data there. The log must be copied again from that position.
 pub(super) async fn missing_here(
     store: &Arc<MessageStore>,
     other: &PeerLogClient<'_>,
@@ -154,7 +157,7 @@ pub(super) async fn missing_here(
     let Some(from) = store.first_missing() else {
         return Ok(None);
     };
-    let to = (from + HEAD).min(info.written_offset);
+    let to = (from + FILE_HEAD_BYTES).min(info.written_offset);
     if from < info.min_phy_offset || to <= from || is_same_range(store, other, (from, to)).await? {
         return Ok(None);
     }
@@ -223,11 +226,11 @@ pub(super) fn is_empty(store: &MessageStore) -> bool {
     store.written_offset() == store.min_phy_offset()
 }
 
-/// How the log of a slave relates to this broker's log. Progress that was made in a different log
-/// would skip messages here.
+/// How the log of a slave relates to this broker's log. It decides whether the slave's progress,
+/// such as consumer offsets, may be copied: progress in a different log would skip messages here.
 pub(super) enum SlaveLogComparison {
     /// The slave is an Apache RocketMQ broker, whose log cannot be compared.
-    Stock,
+    Apache,
     /// One log continues the other, or one of them is empty.
     Matching(Box<PeerReplicationInfo>),
     /// Both logs have records, and neither is known to continue the other.
@@ -244,7 +247,7 @@ pub(super) async fn compare_with_slave(
     address: &str,
 ) -> Result<SlaveLogComparison, ReplicationError> {
     let Some(info) = peer::fetch_peer_info(client, address).await? else {
-        return Ok(SlaveLogComparison::Stock);
+        return Ok(SlaveLogComparison::Apache);
     };
     // The address of a slave that is gone may belong to another broker by now.
     info.check_group(broker, address)?;

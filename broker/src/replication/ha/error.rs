@@ -71,7 +71,8 @@ pub(crate) enum ReplicationError {
     // Errors of the other broker.
     #[error(transparent)]
     Request(#[from] PeerBrokerRequestError),
-    /// Nothing listens on the main port of the elected master, so the controller need not wait.
+    /// Nothing listens on the main port of the elected master. So the master is certainly down, and
+    /// the controller need not wait for its timeout.
     #[error(transparent)]
     MasterRefused(InvokeError),
     #[error(transparent)]

@@ -33,14 +33,14 @@ use super::protocol::{
 use super::replicas::{InSyncReplicaPolicy, SlaveReplica};
 use super::{HaContext, HaService, TICK};
 
-/// Maximum number of connections. A further connection replaces the oldest one that is not a
-/// slave's yet, or is closed if there is none.
+/// Maximum number of connections. At the limit, a new connection replaces the oldest one whose peer
+/// has not begun to replicate. If all peers replicate, the new connection is closed.
 const MAX_SLAVES: usize = 64;
 /// Approximate limit of the bytes per socket write, for data that is read from memory.
 const WRITE_FROM_MEMORY: usize = 256 << 10;
 /// Approximate limit of the bytes per socket write, for data that is read from disk.
 const WRITE_FROM_DISK: usize = 1 << 20;
-/// Reads from disk may exceed the rate for this long before they pause.
+/// How much time's worth of the rate limit may be read from disk at once, before reads pause.
 const BURST: Duration = Duration::from_millis(50);
 /// Interval at which a master without slaves checks whether a slave has connected.
 const IDLE_TICK: Duration = Duration::from_secs(1);
@@ -87,8 +87,8 @@ pub(super) struct HaDiskReadLimiter {
 }
 
 impl HaDiskReadLimiter {
-    /// Accounts for a read of `bytes`. Returns the time until which the caller must pause, or
-    /// `None` if it may continue.
+    /// Accounts for a read of `bytes` under a limit of `rate` bytes per second, where 0 means no
+    /// limit. Returns the time until which the caller must pause, or `None` if it may continue.
     fn take(&mut self, bytes: u64, rate: u64, now: Instant) -> Option<Instant> {
         if rate == 0 {
             return None;
@@ -113,28 +113,30 @@ fn catch_up_rate(config: &BrokerConfig, lag: u64, growth: u64) -> u64 {
     }
 }
 
-/// Accepts slaves until the broker stops.
+/// Accepts replication connections until the broker stops, and serves each in its own task. At most
+/// [`MAX_SLAVES`] are open at a time.
 pub(super) async fn accept(context: &HaContext, listener: TcpListener) {
-    let mut slaves = ConnectionTaskSet::for_servers(MAX_SLAVES);
+    let mut connection_tasks = ConnectionTaskSet::for_servers(MAX_SLAVES);
     loop {
-        slaves.let_replaced_close().await;
+        connection_tasks.let_replaced_close().await;
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, peer)) => {
                     let context = context.clone();
                     let peer = canonical(peer);
-                    let Ok(slot) = slaves.make_room() else {
+                    let Ok(slot) = connection_tasks.make_room() else {
                         tracing::warn!(%peer, "too many slaves");
                         continue;
                     };
 
-                    // All tasks run on this thread, so a connection cannot become a slave while it
-                    // is being replaced.
+                    // `make_room` replaces only connections for which `is_slave` is false. All
+                    // tasks run on this thread, so a connection cannot become a slave between that
+                    // check and its replacement.
                     let broker = Arc::clone(&context.broker);
                     let is_slave = move || {
                         broker.replicas.slaves().iter().any(|slave| slave.peer == peer)
                     };
-                    slaves.spawn(is_slave, async move {
+                    connection_tasks.spawn(is_slave, async move {
                         let _slot = slot;
                         serve(&context, stream, peer).await;
                     });
@@ -144,7 +146,7 @@ pub(super) async fn accept(context: &HaContext, listener: TcpListener) {
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             },
-            Some(_) = slaves.join_next() => {}
+            Some(_) = connection_tasks.join_next() => {}
         }
     }
 }
@@ -161,6 +163,7 @@ pub(super) async fn tick_loop(context: &HaContext) {
             broker.pending_send_acks.waiting() == 0 && broker.replicas.slaves().is_empty();
         sleep(if is_idle { IDLE_TICK } else { TICK }).await;
 
+        // The growth of the log sets the minimum rate at which slaves catch up.
         if sampled_at.elapsed() >= IDLE_TICK {
             let end = broker.store.written_offset();
             let elapsed_seconds = sampled_at.elapsed().as_secs_f64();
@@ -174,8 +177,11 @@ pub(super) async fn tick_loop(context: &HaContext) {
         if is_idle {
             continue;
         }
+
+        // Slaves may have fallen out of sync without reporting, so evaluate them again.
         release_acks(context);
 
+        // Respond to the requests that have waited for longer than `slaveTimeout`.
         let timeout =
             Duration::from_millis(u64::try_from(broker.node.config().slave_timeout).unwrap_or(0));
         if let Some(cutoff) = Instant::now().checked_sub(timeout) {
@@ -186,8 +192,8 @@ pub(super) async fn tick_loop(context: &HaContext) {
     }
 }
 
-/// Releases the responses that are replicated now. Called when a slave has reported its position,
-/// connected or disconnected.
+/// With fixed roles: re-evaluates the slaves, and releases the responses whose messages are
+/// replicated now. In controller mode, [`FailoverService::with_slaves`] does this instead.
 fn release_acks(context: &HaContext) {
     let broker = &context.broker;
     let policy = InSyncReplicaPolicy::new(&broker.node.config());
@@ -210,7 +216,8 @@ fn release_acks(context: &HaContext) {
 async fn serve(context: &HaContext, stream: TcpStream, peer: SocketAddr) {
     let _ = stream.set_nodelay(true);
 
-    // A slave speaks first, with its report, so waiting for its first bytes is safe.
+    // To detect TLS, wait for the peer's first bytes. This cannot deadlock, because a slave always
+    // speaks first, even without TLS.
     let idle_timeout = milliseconds(context.broker.node.config().ha_housekeeping_interval);
     let accepted = timeout(
         idle_timeout,
@@ -221,6 +228,7 @@ async fn serve(context: &HaContext, stream: TcpStream, peer: SocketAddr) {
         return;
     };
 
+    // Register the connection, so that `send_new_data` can write to it from other threads.
     let connection = Arc::new(Mutex::new(HaConnection::new(context, stream, peer)));
     {
         let mut connections = context.ha.slave_connections.lock();
@@ -230,6 +238,7 @@ async fn serve(context: &HaContext, stream: TcpStream, peer: SocketAddr) {
 
     let outcome = run(context, &connection).await;
 
+    // The connection has ended, so responses must no longer wait for this slave.
     let mut slave = connection.lock();
     if let Some(replica) = slave.replica.take() {
         context.broker.replicas.remove(&replica);
@@ -244,7 +253,8 @@ async fn serve(context: &HaContext, stream: TcpStream, peer: SocketAddr) {
 
     match outcome {
         Ok(()) => tracing::info!(%peer, "the slave closed its connection"),
-        // An election ends all connections, and the in-sync set shows what matters.
+        // In controller mode this is no reason to warn: every election ends all connections, and a
+        // slave that stays away shows in the in-sync set.
         Err(reason)
             if slave.member_session.is_some()
                 || matches!(reason, HaSlaveDisconnectReason::EpochEnded) =>
@@ -288,13 +298,14 @@ async fn run(
     let mut pause = pin!(sleep_until(Instant::now()));
 
     loop {
-        // Fill the send buffer, from memory if possible.
-        let has_filled = {
+        // If the send buffer is drained and the log has more data, refill the buffer: from memory
+        // if possible, or else from disk.
+        let needs_disk_read = {
             let mut slave = connection.lock();
             slave.is_waiting_for_data = false;
-            !slave.may_fill() || slave.fill_from_memory()?
+            slave.may_fill() && !slave.fill_from_memory()?
         };
-        if !has_filled && let Some(until) = fill_from_disk(context, connection).await? {
+        if needs_disk_read && let Some(until) = fill_from_disk(context, connection).await? {
             pause.as_mut().reset(until);
         }
 
@@ -308,7 +319,7 @@ async fn run(
         let log_grown = context
             .ha
             .send_notifier
-            .moved_unless(|| context.broker.store.written_offset() > next_offset);
+            .wait_for_growth(|| context.broker.store.written_offset() > next_offset);
         let transfer = std::future::poll_fn(|cx| connection.lock().poll_transfer(cx, &mut input));
         tokio::select! {
             outcome = transfer => match (outcome?, context.failover()) {
@@ -336,22 +347,31 @@ async fn fill_from_disk(
 ) -> Result<Option<Instant>, HaSlaveDisconnectReason> {
     let store = Arc::clone(&context.broker.store);
     let config = context.broker.node.config();
+
+    // Take the buffer out of the connection, because the lock cannot be held during the read.
     let (start_offset, mut buffer) = {
         let mut slave = connection.lock();
-        slave.begin_output();
+        slave.reset_send_buffer();
         (
             slave.next_phy_offset,
             std::mem::take(&mut slave.send_buffer),
         )
     };
 
-    let batch = batch_size(&config);
+    let max_chunk_bytes = batch_size(&config);
     let read_task = runtime::task::spawn_blocking(move || {
-        append_chunks(&store, start_offset, batch, WRITE_FROM_DISK, &mut buffer)
-            .map(|next_offset| (buffer, next_offset))
+        append_chunks(
+            &store,
+            start_offset,
+            max_chunk_bytes,
+            WRITE_FROM_DISK,
+            &mut buffer,
+        )
+        .map(|next_offset| (buffer, next_offset))
     });
     let (buffer, next_offset) = read_task.await??;
 
+    // Charge the read to the rate limit, which depends on how far this slave lags.
     let lag = context
         .broker
         .store
@@ -371,13 +391,15 @@ async fn fill_from_disk(
 
     let mut slave = connection.lock();
     slave.disk_reads_paused_until = paused_until;
-    slave.end_output(buffer, next_offset)?;
+    slave.set_send_buffer(buffer, next_offset)?;
     Ok(paused_until)
 }
 
 /// What [`HaConnection::poll_transfer`] did.
 enum HaSocketIoOutcome {
+    /// Read this many bytes; 0 means that the slave has closed the connection.
     Received(usize),
+    /// Wrote some or all of the send buffer.
     Sent,
 }
 
@@ -392,7 +414,7 @@ pub(super) struct HaConnection {
     replica: Option<Arc<SlaveReplica>>,
     reports: SlaveOffsetReportReader,
     /// In controller mode: the handshake reports that have been received so far.
-    partial_handshake_values: Vec<i64>,
+    handshake_reports: Vec<i64>,
     /// In controller mode: the epoch and the connection's id, once the handshake is accepted.
     member_session: Option<(u64, SlaveConnectionId)>,
     pinged_at: Option<Instant>,
@@ -406,19 +428,19 @@ pub(super) struct HaConnection {
     last_read_at: Instant,
     last_write_at: Instant,
     rate_sampled_at: Instant,
-    bytes_since_rate_sample: u64,
+    bytes_at_rate_sample: u64,
 }
 
 impl HaConnection {
-    fn new(node: &HaContext, stream: MaybeTlsStream, peer: SocketAddr) -> Self {
+    fn new(context: &HaContext, stream: MaybeTlsStream, peer: SocketAddr) -> Self {
         let now = Instant::now();
         Self {
-            ha_context: node.clone(),
+            ha_context: context.clone(),
             stream,
             peer,
             replica: None,
             reports: SlaveOffsetReportReader::default(),
-            partial_handshake_values: Vec::new(),
+            handshake_reports: Vec::new(),
             member_session: None,
             pinged_at: None,
             next_phy_offset: 0,
@@ -429,7 +451,7 @@ impl HaConnection {
             last_read_at: now,
             last_write_at: now,
             rate_sampled_at: now,
-            bytes_since_rate_sample: 0,
+            bytes_at_rate_sample: 0,
         }
     }
 
@@ -459,8 +481,9 @@ impl HaConnection {
         Poll::Ready(Ok(()))
     }
 
-    /// Sends new data if the connection's task is waiting for it. Returns false if the task must be
-    /// woken; the task then registers its own waker and handles any error.
+    /// Sends new data without blocking, if the connection's task is waiting for data. Returns false
+    /// if work remains for which the task must be woken; the task then registers its own waker and
+    /// handles any error.
     fn try_send(&mut self) -> bool {
         if !self.is_waiting_for_data {
             return true;
@@ -494,9 +517,14 @@ impl HaConnection {
         self.is_idle() && self.ha_context.broker.store.written_offset() > self.next_phy_offset
     }
 
-    /// Handles offset reports of the slave. The first report says where the stream begins, and
-    /// every report says how much of the log the slave has.
+    /// With fixed roles: handles `bytes` from the slave, which contain offset reports.
+    ///
+    /// The first report of a connection says where the stream begins (see
+    /// [`HaStreamStartPosition::from_report`]). Every later report acknowledges the log up to its
+    /// position.
     fn handle_reports(&mut self, bytes: &[u8]) -> Result<(), HaSlaveDisconnectReason> {
+        // `bytes` may hold several reports. Each acknowledgement supersedes the earlier ones, so
+        // only the first and the last report matter.
         let mut first_report = None;
         let mut last_report = None;
         self.reports.feed(bytes, |report| {
@@ -516,13 +544,17 @@ impl HaConnection {
             None => {
                 self.next_phy_offset =
                     self.start_position(HaStreamStartPosition::from_report(first_report), written)?;
-                // A stock slave with an empty log has nothing, wherever its stream begins.
+                // The report is the end of the slave's log, or the complement of that end. Count
+                // only this as replicated: a stock slave that reports 0 has nothing, even though
+                // its stream begins at the last file.
                 let slave_offset = u64::try_from(first_report).unwrap_or(!first_report as u64);
                 self.add_replica(slave_offset)
             }
         };
 
-        if was_streaming || last_report != first_report {
+        // The report that opened the stream was handled above, and is not an acknowledgement.
+        let has_acknowledgement = was_streaming || last_report != first_report;
+        if has_acknowledgement {
             let Some(acked) = u64::try_from(last_report)
                 .ok()
                 .filter(|acked| *acked <= written)
@@ -540,6 +572,7 @@ impl HaConnection {
         Ok(())
     }
 
+    /// Registers this connection's slave, whose log ends at `position`.
     fn add_replica(&mut self, position: u64) -> &Arc<SlaveReplica> {
         let broker = &self.ha_context.broker;
         let now_ms = broker.node.clock.now_ms();
@@ -560,31 +593,36 @@ impl HaConnection {
         self.replica.insert(replica)
     }
 
-    /// Handles reports in controller mode, where they are the handshake, acknowledged positions, or
-    /// echoes of pings. See [`Self::handle_reports`] for fixed roles.
+    /// In controller mode: handles `bytes` from the slave. See [`Self::handle_reports`] for fixed
+    /// roles.
+    ///
+    /// The first [`ReplicaHandshake::REPORTS`] reports of a connection are the handshake. After
+    /// them, a non-negative report acknowledges the log up to that position. A negative report
+    /// echoes a ping: it is the complement of the time, in ms, at which this master sent the ping.
     fn handle_member_reports(
         &mut self,
         failover: &FailoverService,
         bytes: &[u8],
     ) -> Result<(), HaSlaveDisconnectReason> {
         let mut reported_position = None;
-        let mut echoed_ping = None;
+        let mut echoed_ping_time = None;
         self.reports
             .feed(bytes, |report| match u64::try_from(report) {
-                _ if self.partial_handshake_values.len() < ReplicaHandshake::REPORTS => {
-                    self.partial_handshake_values.push(report)
+                _ if self.handshake_reports.len() < ReplicaHandshake::REPORTS => {
+                    self.handshake_reports.push(report)
                 }
                 Ok(reported) => reported_position = Some(reported),
-                Err(_) => echoed_ping = Some(Duration::from_millis(!report as u64)),
+                Err(_) => echoed_ping_time = Some(Duration::from_millis(!report as u64)),
             });
         self.last_read_at = Instant::now();
 
+        // Begin the stream once the handshake is complete. Until then, there is nothing else to do.
         if self.member_session.is_none()
-            && self.partial_handshake_values.len() == ReplicaHandshake::REPORTS
+            && self.handshake_reports.len() == ReplicaHandshake::REPORTS
         {
             self.accept_member(failover)?;
         }
-        let (Some((epoch, connection)), Some(replica)) = (self.member_session, &self.replica)
+        let (Some((epoch, connection_id)), Some(replica)) = (self.member_session, &self.replica)
         else {
             return Ok(());
         };
@@ -594,7 +632,8 @@ impl HaConnection {
         let now = failover.now();
         let position =
             reported_position.unwrap_or_else(|| replica.acked_offset.load(Ordering::Relaxed));
-        if position > self.next_phy_offset || echoed_ping.is_some_and(|sent_at| sent_at > now) {
+        if position > self.next_phy_offset || echoed_ping_time.is_some_and(|sent_at| sent_at > now)
+        {
             return Err(HaSlaveDisconnectReason::ReportAheadOfStream);
         }
 
@@ -602,11 +641,12 @@ impl HaConnection {
         let now_ms = broker.node.clock.now_ms();
         replica.acked_at_ms.store(now_ms, Ordering::Relaxed);
 
+        // Tell the tracker, which may now extend the lease and confirm more of the log.
         let report = |slaves: &mut SyncStateSetTracker| {
-            if let Some(sent_at) = echoed_ping {
-                slaves.confirm_heartbeat(connection, sent_at);
+            if let Some(sent_at) = echoed_ping_time {
+                slaves.confirm_heartbeat(connection_id, sent_at);
             }
-            slaves.report(connection, position, written, now)
+            slaves.report(connection_id, position, written, now)
         };
         let (is_current, _) = failover
             .with_slaves(epoch, report)
@@ -617,13 +657,17 @@ impl HaConnection {
         Ok(())
     }
 
-    /// Completes the handshake of a slave in controller mode, and begins its stream.
+    /// Completes the handshake of a slave in controller mode, and begins its stream at the end of
+    /// the slave's log.
+    ///
+    /// Fails unless the peer is another member of the group, this master still leads the epoch that
+    /// the peer names, and this log contains the peer's position.
     fn accept_member(&mut self, failover: &FailoverService) -> Result<(), HaSlaveDisconnectReason> {
         let ReplicaHandshake {
             master_epoch: epoch,
             replica_id,
             max_phy_offset,
-        } = ReplicaHandshake::from_reports(&self.partial_handshake_values)
+        } = ReplicaHandshake::from_reports(&self.handshake_reports)
             .ok_or(HaSlaveDisconnectReason::ControllerModeRequired)?;
         let written = self.ha_context.broker.store.written_offset();
 
@@ -631,7 +675,9 @@ impl HaConnection {
             state.members.contains_key(&replica_id) && state.master != replica_id
         });
         if !is_slave {
-            // The controller may learn of a new member one heartbeat before this master does.
+            // The controller may learn of a new member one heartbeat before this master does, so
+            // this is no fault. `EpochEnded` closes the connection without a warning, and the slave
+            // tries again.
             return Err(HaSlaveDisconnectReason::EpochEnded);
         }
 
@@ -640,17 +686,18 @@ impl HaConnection {
         let connect = |slaves: &mut SyncStateSetTracker| {
             slaves.connect(replica_id, max_phy_offset, written, now)
         };
-        let (connection, _) = failover
+        let (connection_id, _) = failover
             .with_slaves(epoch, connect)
             .ok_or(HaSlaveDisconnectReason::EpochEnded)?;
-        self.member_session = Some((epoch, connection));
+        self.member_session = Some((epoch, connection_id));
 
         self.add_replica(max_phy_offset);
         failover.refresh();
-        self.heartbeat_if_due();
+        self.queue_heartbeat_if_due();
         Ok(())
     }
 
+    /// In controller mode: fails if this broker no longer leads the epoch of this connection.
     fn check_epoch(&self) -> Result<(), HaSlaveDisconnectReason> {
         match (self.ha_context.failover(), self.member_session) {
             (Some(failover), Some((epoch, _))) if failover.member().tracker(epoch).is_none() => {
@@ -669,6 +716,9 @@ impl HaConnection {
     ) -> Result<u64, HaSlaveDisconnectReason> {
         let store = &self.ha_context.broker.store;
         let role = self.ha_context.broker.node.role.current().role;
+
+        // A RocketCluster slave has already compared its log with this one, so it may also copy
+        // from a broker that does not serve as master. A stock slave may copy only from a master.
         let may_serve = match start {
             HaStreamStartPosition::Exactly(_) => {
                 role != ReplicaRole::Undecided || self.ha_context.broker.node.accepts_slaves()
@@ -686,6 +736,7 @@ impl HaConnection {
             HaStreamStartPosition::At(position) | HaStreamStartPosition::Exactly(position) => {
                 self.check_position(position, written)
             }
+            // `LastFile`: the start of the newest log file.
             _ => Ok((written - written % store.segment_size()).max(store.min_phy_offset())),
         }
     }
@@ -708,7 +759,7 @@ impl HaConnection {
             return Ok(false);
         }
 
-        self.begin_output();
+        self.reset_send_buffer();
         let broker = &self.ha_context.broker;
         let mut buffer = std::mem::take(&mut self.send_buffer);
         let start_offset = self.next_phy_offset;
@@ -720,22 +771,24 @@ impl HaConnection {
             WRITE_FROM_MEMORY,
             &mut buffer,
         )?;
-        self.end_output(buffer, next_offset).map(|()| true)
+        self.set_send_buffer(buffer, next_offset).map(|()| true)
     }
 
-    fn begin_output(&mut self) {
+    /// Empties the send buffer, and starts it with a heartbeat if one is due.
+    fn reset_send_buffer(&mut self) {
         self.send_buffer.clear();
         self.send_buffer_sent_bytes = 0;
-        self.heartbeat_if_due();
+        self.queue_heartbeat_if_due();
     }
 
     /// Makes `buffer`, which holds the log up to `next_offset`, the send buffer.
-    fn end_output(
+    fn set_send_buffer(
         &mut self,
         buffer: Vec<u8>,
         next_offset: u64,
     ) -> Result<(), HaSlaveDisconnectReason> {
-        // A former master may have truncated its log during the read.
+        // If the epoch ended while `buffer` was read, this broker may have truncated its log, and
+        // the data must not be sent.
         self.check_epoch()?;
 
         if let Some(replica) = &self.replica {
@@ -750,8 +803,13 @@ impl HaConnection {
         Ok(())
     }
 
-    /// Sends a heartbeat if one is due. This comes before data, as in upstream.
-    fn heartbeat_if_due(&mut self) {
+    /// Appends a heartbeat to the send buffer if one is due. Heartbeats precede data, as in
+    /// upstream.
+    ///
+    /// In controller mode, this appends the confirm offset every time, and a ping once per
+    /// interval. With fixed roles, it appends a chunk without data if nothing has been written for
+    /// `haSendHeartbeatInterval`.
+    fn queue_heartbeat_if_due(&mut self) {
         if let (Some(failover), Some((epoch, _))) =
             (self.ha_context.failover(), self.member_session)
         {
@@ -799,8 +857,9 @@ impl HaConnection {
             return Err(HaSlaveDisconnectReason::IdleTimeout(idle_timeout));
         }
 
+        // Queue a heartbeat, unless that would overwrite unsent data.
         if self.replica.is_some() && self.send_buffer_sent_bytes == self.send_buffer.len() {
-            self.begin_output();
+            self.reset_send_buffer();
         }
 
         let sample_age = self.rate_sampled_at.elapsed();
@@ -808,11 +867,11 @@ impl HaConnection {
             && sample_age >= Duration::from_secs(1)
         {
             let total = replica.transferred_bytes.load(Ordering::Relaxed);
-            let rate = (total - self.bytes_since_rate_sample) as f64 / sample_age.as_secs_f64();
+            let rate = (total - self.bytes_at_rate_sample) as f64 / sample_age.as_secs_f64();
             replica
                 .bytes_per_second
                 .store(rate as u64, Ordering::Relaxed);
-            self.bytes_since_rate_sample = total;
+            self.bytes_at_rate_sample = total;
             self.rate_sampled_at = Instant::now();
         }
         Ok(())
@@ -827,19 +886,20 @@ fn milliseconds(value: i32) -> Duration {
     Duration::from_millis(u64::try_from(value).unwrap_or(0))
 }
 
-/// Appends chunks of at most `batch` bytes to `out`, starting at `offset`, until `out` holds about
-/// `limit` bytes. Returns the position after the last chunk.
+/// Appends chunks of at most `max_chunk_bytes` bytes to `out`, starting at `offset`, until `out`
+/// holds about `limit` bytes. Returns the position after the last chunk.
 fn append_chunks(
     store: &store::MessageStore,
     mut offset: u64,
-    batch: usize,
+    max_chunk_bytes: usize,
     limit: usize,
     out: &mut Vec<u8>,
 ) -> Result<u64, HaSlaveDisconnectReason> {
     while out.len() < limit && offset < store.written_offset() {
+        // Reserve room for the header, which is filled in once the size of the chunk is known.
         let header_start = out.len();
         out.resize(header_start + HEADER_BYTES, 0);
-        let size = store.read_range(offset, batch, out)?;
+        let size = store.read_range(offset, max_chunk_bytes, out)?;
         let size_field =
             u32::try_from(size).map_err(|_| HaSlaveDisconnectReason::ChunkTooLarge(size))?;
         out[header_start..header_start + HEADER_BYTES]

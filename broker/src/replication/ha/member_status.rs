@@ -18,12 +18,15 @@ pub(crate) fn member_status(broker: &BrokerState) -> Option<ReplicaFailoverStatu
     let report = member.last_report().clone();
     let has_controller = controller_error.is_none();
 
-    let is_settled = match role {
+    // A member that neither leads nor follows reports why. The most fundamental cause comes first:
+    // the controller is unreachable, the controller names a problem, or the link to the master is
+    // down.
+    let leads_or_follows = match role {
         ReplicaRole::Master => true,
         ReplicaRole::Slave => report.activity == ReplicaActivityInEpoch::Following,
         ReplicaRole::Undecided => false,
     };
-    let problem = (!is_settled).then(|| {
+    let problem = (!leads_or_follows).then(|| {
         let link_problem = if report.activity == ReplicaActivityInEpoch::Leading {
             None
         } else {
@@ -58,7 +61,8 @@ pub(super) fn ready(status: ReplicaFailoverStatus) -> Result<(), ReplicaNotReady
     }
 }
 
-/// The body of the response to GET_BROKER_EPOCH_CACHE (upstream `EpochEntryCache`).
+/// The body of the response to GET_BROKER_EPOCH_CACHE (upstream `EpochEntryCache`); `None` if the
+/// broker is not in controller mode.
 pub(crate) fn epoch_cache(broker: &BrokerState) -> Option<Value> {
     let config = &broker.node.settings.raw_config;
     let end = broker.store.written_offset();
@@ -66,6 +70,7 @@ pub(crate) fn epoch_cache(broker: &BrokerState) -> Option<Value> {
 
     let last_epoch = member.epochs().epoch_at(end);
     let entries = member.epochs().ranges(end).map(|(entry, range_end)| {
+        // The last epoch is still open, which upstream marks with `Long.MAX_VALUE`.
         let end_offset = if entry.epoch == last_epoch {
             i64::MAX as u64
         } else {
@@ -83,6 +88,8 @@ pub(crate) fn epoch_cache(broker: &BrokerState) -> Option<Value> {
     }))
 }
 
+/// Writes the failover metrics. The metrics of the group are omitted until the member knows the
+/// group's state.
 pub(super) fn write_metrics(page: &mut MetricsPage, status: &ReplicaFailoverStatus) {
     page.flag(
         "rocketmq_failover_has_controller",

@@ -40,14 +40,15 @@ use crate::replication::ha::error::{BrokerGroupMismatch, PeerBrokerRequestError}
 use crate::replication::ha::peer::{self, EscapedMessageOffsets, PeerReplicationInfo};
 use crate::transaction::transaction_check::GROUP as TRANSACTION_GROUP;
 
-/// A field of request 15 and of the response to 43 that upstream does not know: the
-/// [`broker_core::state_log::StateLog::read_phy_offset`] of a slave that hands offsets back.
+/// The ext field with the [`broker_core::state_log::StateLog::read_phy_offset`] of a slave that
+/// hands consumer offsets back to its master. It occurs in request 15 and in the response to 43,
+/// and upstream does not know it.
 pub(crate) const STATE_LOG_POSITION: &str = "stateLogPosition";
 /// The ext field with [`SlaveOffsetCommit::replaced_master_offset`].
 pub(crate) const BASE_OFFSET: &str = "baseOffset";
 
-/// A field of the response to request 45 that upstream does not know: a log position below which
-/// all delayed messages lie that the response marks as delivered.
+/// An ext field of the response to request 45, with a log position. Every delayed message that the
+/// response marks as delivered was appended before this position. Upstream does not know the field.
 pub(crate) const DELIVERED_BELOW: &str = "deliveredBelow";
 
 /// The request code that asks a RocketCluster master for its users. Upstream does not use it.
@@ -130,9 +131,13 @@ pub(crate) fn start(
     })
 }
 
-/// On a slave: schedules a request that the master copies the messages still waiting in this log
-/// file. Returns whether the file may be deleted without these copies, which is the case if the
-/// master has them and the local disk is too full to replicate them.
+/// On a slave: schedules a request that asks the master to release `file`, the range of the oldest
+/// log file. The master does so by copying the messages that still wait in it to the end of the
+/// log.
+///
+/// Normally the file is kept until these copies have been replicated, and the result is false.
+/// Returns true if the file may be deleted now: the master has made the copies, but the local disk
+/// is too full to receive them.
 pub(crate) fn request_release(broker: &BrokerState, file: Range<u64>) -> bool {
     if broker.node.is_master() {
         return false;
@@ -163,10 +168,12 @@ async fn send_release_requests(broker: &BrokerState) {
     loop {
         tokio::time::sleep(RELEASE_INTERVAL).await;
 
+        // Skip a request whose file is no longer the oldest, because that file has been deleted.
         let blocked_range = state.retention_blocked_range.lock().clone();
-        let blocked = blocked_range.filter(|file| file.start == broker.store.min_phy_offset());
+        let blocked_file = blocked_range.filter(|file| file.start == broker.store.min_phy_offset());
         let role = broker.node.role.current();
-        let Some((file, registered_address)) = blocked.zip(role.master.address.as_ref()) else {
+        let Some((file, registered_address)) = blocked_file.zip(role.master.address.as_ref())
+        else {
             continue;
         };
 
@@ -215,7 +222,8 @@ impl SlaveSynchronizer {
         }
     }
 
-    /// Follows the current master whenever this broker is a slave, until the role channel closes.
+    /// Copies from the current master whenever this broker is a slave, until the role channel
+    /// closes.
     async fn run(mut self) {
         let mut roles = self.broker.node.role.subscribe();
         loop {
@@ -224,6 +232,9 @@ impl SlaveSynchronizer {
                 && role.role == ReplicaRole::Slave
             {
                 let master = master.clone();
+
+                // Completes when this broker stops being a slave of `master`. Other role updates
+                // are ignored.
                 let master_changed = async {
                     loop {
                         if roles.changed().await.is_err() {
@@ -253,8 +264,11 @@ impl SlaveSynchronizer {
         }
     }
 
-    /// Copies from one master in rounds, until the future is dropped. `registered_address` is the master's
-    /// address according to the name servers.
+    /// Copies from one master in rounds, until the future is dropped. `registered_address` is the
+    /// master's address according to the name servers.
+    ///
+    /// A failed round restarts the count of rounds, so the next round resolves the address again
+    /// and includes all tables.
     async fn follow(&mut self, registered_address: &str) {
         let mut round: u32 = 0;
         let mut failure_count: u32 = 0;
@@ -289,7 +303,8 @@ impl SlaveSynchronizer {
 
                     self.forget_master();
                     failure_count += 1;
-                    // The master may have another address now.
+                    // The master may have another address now. Registering looks it up, because the
+                    // name servers respond with the master's address.
                     if failure_count.is_multiple_of(FAILURES_BEFORE_LOOKUP) {
                         self.broker.node.registrar.register_all();
                     }
@@ -341,9 +356,11 @@ impl SlaveSynchronizer {
         !unknown.is_empty()
     }
 
-    /// Copies the master's topic table because the log contains topics that this slave lacks.
+    /// Copies the master's topic table because the log contains topics that this slave lacks. Does
+    /// nothing if the state comes from the state log, which delivers the topics itself.
     async fn copy_unknown_topics(&mut self, master: &str) -> Result<(), MetadataSyncError> {
-        // Topics that are reported as unknown while the request is in flight need another request.
+        // Take the set before asking, so that a topic that is added meanwhile causes another
+        // request.
         let unknown_topics = std::mem::take(&mut *self.broker.metadata_sync.unknown_topics.lock());
         let log = Arc::clone(&self.broker.state_log);
         log.tick();
@@ -356,6 +373,8 @@ impl SlaveSynchronizer {
         let topics = self.fetch_topics(master).await?;
         log.detach(state_log_end, || self.copy_tables(topics, None));
 
+        // Remember the topics that the master lacks too, so that they do not cause further
+        // requests.
         let table = self.broker.metadata.topics.table();
         let (copied_topics, absent_topics): (Vec<_>, Vec<_>) = unknown_topics
             .into_iter()
@@ -370,11 +389,12 @@ impl SlaveSynchronizer {
         Ok(())
     }
 
-    /// Checks that this slave may copy from `master`, and returns the replication info that a
-    /// RocketCluster master reports.
+    /// Checks that this slave may copy from `master`. Returns the replication info of a
+    /// RocketCluster master, or `None` for a stock master.
     ///
-    /// A master that is not serving yet is rejected: it may have lost its metadata, and then copies
-    /// it back from this slave. A master whose log is unrelated to this slave's is rejected too.
+    /// A master is rejected if it belongs to another group, or if its log is unrelated to this
+    /// slave's. A master that is not serving yet is rejected too: it may have lost its metadata,
+    /// and will then copy the metadata back from this slave.
     async fn check_master(
         &self,
         master: &str,
@@ -389,11 +409,13 @@ impl SlaveSynchronizer {
             });
         }
 
+        // With DLedger, Raft keeps the logs consistent, so they are never compared.
         if broker.node.settings.raw_config.enable_dleger_commit_log {
             return Ok(info);
         }
 
-        // Give replication time to compare the two logs.
+        // Give replication time to compare the two logs; the result is `None` until then. If it
+        // takes too long, assume that they are related.
         let has_messages = broker.store.written_offset() > broker.store.min_phy_offset();
         let deadline = Instant::now() + COMPARISON_TIMEOUT;
         while has_messages
@@ -411,8 +433,8 @@ impl SlaveSynchronizer {
         }
     }
 
-    /// Runs one round of copying. `includes_tables` says whether to include the large tables that rarely
-    /// change: users, topics, groups and request modes.
+    /// Runs one round of copying from `master`. `includes_tables` says whether to include the large
+    /// tables that rarely change: users, topics, groups and request modes.
     async fn round(
         &mut self,
         master: &str,
@@ -425,6 +447,8 @@ impl SlaveSynchronizer {
             self.copy_users(master).await?;
         }
 
+        // Prefer the replicated state log. Poll the master if it writes none, or if this slave
+        // cannot use it.
         let follows_log = match info.as_ref().filter(|info| info.logs_state()) {
             Some(info) => self.follow_state_log(master, info).await?,
             None => false,
@@ -435,19 +459,25 @@ impl SlaveSynchronizer {
         }
 
         let broker = &self.broker;
-        // A master that is still starting has not logged the offsets of escaped messages yet.
+        // Once the master serves, it has logged the offsets of the messages that this slave
+        // forwarded while acting for it, so the slave can forget them. A master that is still
+        // starting has a nonzero id, and a stock master has no `info`.
         let is_master_serving = info.as_ref().is_none_or(|info| info.broker_id == 0);
         if !broker.acting_master.is_acting() && is_master_serving {
             EscapedMessageOffsets::forget(broker);
         }
 
+        // Record that the master is reachable. When this connection closes, the master counts as
+        // lost.
         let connection = self.client.connection(master).await;
         broker.metadata_sync.set_master_connection(connection.ok());
         broker.metadata_sync.record_sync(broker.node.clock.now_ms());
 
+        // End the initial copy. A stock master reports no confirm offset to wait for, so one
+        // complete round is enough.
         match info {
             Some(info) if !info.is_slave() => {
-                self.end_filling(info.confirm_offset).await;
+                self.end_initial_copy(info.confirm_offset).await;
             }
             Some(_) => {}
             None => broker.metadata_sync.set_initial_copy(false),
@@ -457,22 +487,23 @@ impl SlaveSynchronizer {
 
     /// Ends the initial copy once this log has reached the master's confirm offset. Under load this
     /// log always lags slightly, so the first offset that the master reported remains the target.
-    async fn end_filling(&mut self, master_confirmed: u64) {
+    async fn end_initial_copy(&mut self, master_confirmed: u64) {
         if !self.broker.metadata_sync.is_initial_copy() {
             return;
         }
         let target = *self
             .initial_sync_end_phy_offset
             .get_or_insert(master_confirmed);
-        if self.has_caught_up(target).await {
+        if self.wait_to_catch_up(target).await {
             self.broker.state_log.tick();
             self.broker.metadata_sync.set_initial_copy(false);
             self.initial_sync_end_phy_offset = None;
         }
     }
 
-    /// Waits up to [`CATCH_UP_TIMEOUT`] for this log to be visible up to `position`.
-    async fn has_caught_up(&self, position: u64) -> bool {
+    /// Waits up to [`CATCH_UP_TIMEOUT`] for this log to be visible up to `position`. Returns
+    /// whether it is.
+    async fn wait_to_catch_up(&self, position: u64) -> bool {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         while self.broker.store.confirm_offset() < position {
             if Instant::now() >= deadline {
@@ -493,7 +524,8 @@ impl SlaveSynchronizer {
         let table = admin
             .changed_topic_configs(master, Some(local_version))
             .await?;
-        // A slave with an incomplete copy must not look as if it could replace its master.
+        // Fail if any topic has an unsupported attribute. Skipping that topic would make this slave
+        // look ready to replace its master, although its copy is incomplete.
         let mut topics = table.iter().flat_map(|t| t.topic_config_table.values());
         topics.try_for_each(check_attributes)?;
         Ok(table)
@@ -531,13 +563,13 @@ impl SlaveSynchronizer {
     async fn copy_users(&mut self, master: &str) -> Result<(), MetadataSyncError> {
         let local_version = self.broker.metadata.users.data_version();
         match fetch_users(&self.broker, &self.client, master, Some(local_version)).await? {
-            AclUserSyncResponse::Same => {}
-            AclUserSyncResponse::Table(table) => self
+            UserSyncResponse::NothingToCopy => {}
+            UserSyncResponse::Table(table) => self
                 .broker
                 .metadata
                 .users
                 .sync_from_master(local_version, table),
-            AclUserSyncResponse::Withheld(reason) => {
+            UserSyncResponse::Withheld(reason) => {
                 if !self.is_acl_user_sync_refused {
                     self.is_acl_user_sync_refused = true;
                     tracing::warn!(
@@ -554,8 +586,11 @@ impl SlaveSynchronizer {
     }
 
     /// Derives the state from the replicated state log, as the master does, and sends the master
-    /// the offsets that were committed to this slave. Returns false if this log begins after the
-    /// master's newest snapshot.
+    /// the offsets that were committed to this slave.
+    ///
+    /// Returns false if the caller must poll the master instead, because this log begins after the
+    /// master's newest snapshot. Returns true otherwise, even if the work is postponed to a later
+    /// round.
     async fn follow_state_log(
         &mut self,
         master: &str,
@@ -565,15 +600,21 @@ impl SlaveSynchronizer {
         self.last_master_consumer_offsets = None;
         self.pending_delay_offsets = None;
 
-        // A master that is still starting has not logged what it recovered from this slave.
-        let is_starting = info.broker_id != 0;
-        if is_starting || (broker.state_log.is_attached() && !broker.state_log.has_own_commits()) {
+        // Wait for a master that is still starting: it has not logged what it recovered from this
+        // slave.
+        let is_master_starting = info.broker_id != 0;
+        if is_master_starting {
+            return Ok(true);
+        }
+
+        // The state already follows the log, and there are no offsets to send.
+        if broker.state_log.is_attached() && !broker.state_log.has_own_commits() {
             return Ok(true);
         }
 
         // Catch up first: an older part of the log may lack what the master recovered from this
         // slave, or an offset reset that cancels a commit.
-        if !self.has_caught_up(info.confirm_offset).await {
+        if !self.wait_to_catch_up(info.confirm_offset).await {
             return Ok(true);
         }
         if !broker.state_log.attach() {
@@ -590,8 +631,13 @@ impl SlaveSynchronizer {
         Ok(true)
     }
 
-    /// Copies the state from a master that does not log it. `includes_tables` says whether to include what
-    /// rarely changes: topics, groups and request modes.
+    /// Copies the state from the master with upstream's requests, and then sends the master the
+    /// offsets that were committed to this slave.
+    ///
+    /// `state_log_end` is the end of the state log before the round began. If state records have
+    /// arrived since, the fetched state is discarded, because the records may be newer.
+    /// `includes_tables` says whether to include the tables that rarely change: topics, groups and
+    /// request modes.
     async fn poll_state(
         &mut self,
         master: &str,
@@ -642,6 +688,8 @@ impl SlaveSynchronizer {
 
     /// Applies the master's delay offsets, but only once this slave's log contains the delivered
     /// messages. Otherwise those messages would be lost together with the master.
+    ///
+    /// `remote` holds the position that the log must reach, and the offsets.
     fn copy_delays(&mut self, remote: Option<(u64, DelayOffsetSerializeWrapper)>) {
         let confirmed = self.broker.store.confirm_offset();
         let is_replicated = |delays: &(u64, _)| delays.0 <= confirmed;
@@ -657,8 +705,8 @@ impl SlaveSynchronizer {
                 self.pending_delay_offsets = None;
                 self.broker.schedule.sync_from_master(remote.1);
             }
-            // Under load this log always lags slightly, so an older response is kept until it can
-            // be applied.
+            // Keep the older response if there is one. Under load this log always lags slightly, so
+            // the newest response might never become applicable.
             remote => self.pending_delay_offsets = self.pending_delay_offsets.take().or(remote),
         }
     }
@@ -677,6 +725,9 @@ pub(super) async fn step(node: &super::HaContext, master: &str) -> Result<(), Me
 /// Sends the master the offsets that consumers committed to this slave while the master was
 /// unreachable, with the request that consumers use (15). A RocketCluster master has already
 /// fetched them before it began to serve; a stock master does not fetch them.
+///
+/// `master_offsets` is this slave's copy of the master's last response. Each offset that the master
+/// accepts is added to it.
 async fn push_commits_to_master(
     broker: &BrokerState,
     client: &RemotingClient,
@@ -693,8 +744,8 @@ async fn push_commits_to_master(
             replaced_master_offset,
         } = commit;
 
-        // This metadata is a copy of the master's, and the master refuses offsets of unknown topics
-        // and groups.
+        // The master refuses offsets of unknown topics and groups. This slave's tables are a copy
+        // of the master's, so skip the offsets that would be refused.
         if broker.metadata.groups.find(&group).is_none()
             || broker.metadata.topics.get(&topic).is_none()
         {
@@ -722,8 +773,8 @@ async fn push_commits_to_master(
                 offset,
                 "sent the master an offset that was committed to this slave"
             );
-            // The master's next response then contains nothing new for this queue, and does not
-            // overwrite later commits to this slave.
+            // Update the copy, so that this offset does not look like a change in the master's next
+            // response. A change would overwrite later commits to this slave.
             let queues = master_offsets
                 .entry(format!("{topic}@{group}"))
                 .or_default();
@@ -748,7 +799,11 @@ struct SlaveProgress {
     timers: Result<Option<PeerBrokerTimerProgress>, MetadataSyncError>,
 }
 
-/// Fetches the progress of all `slaves` concurrently, and takes over their escaped messages.
+/// Fetches the progress of all `slaves` concurrently, and applies the offsets of the messages that
+/// they have forwarded to other groups (escaped messages).
+///
+/// If a slave is unreachable or too slow, its `offsets` hold the error, and its other fields are
+/// `Ok(None)`.
 async fn fetch_progress(
     broker: &Arc<BrokerState>,
     client: &RemotingClient,
@@ -760,6 +815,7 @@ async fn fetch_progress(
         let client = client.clone();
         let slave_address = slave.clone();
         runtime::task::spawn_in(&mut tasks, async move {
+            // Yields the consumer offsets, the delay offsets and the timer progress.
             let fetch = async {
                 let info = match peer::fetch_peer_info(&client, &slave_address).await {
                     Ok(info) => info,
@@ -771,7 +827,8 @@ async fn fetch_progress(
 
                 let offsets = fetch_consumer_offsets(&client, &slave_address).await;
                 if broker.state_log.is_attached() && info.is_some_and(|info| info.logs_state()) {
-                    // The slave has not acted as master, so it knows no more than the log.
+                    // Both brokers follow the state log, so the slave has not acted as master. Its
+                    // delay offsets and timers are then no newer than the log.
                     return (offsets, Ok(None), Ok(None));
                 }
 
@@ -812,7 +869,7 @@ pub(crate) async fn recover_offsets(
 ) {
     broker.state_log.tick();
 
-    let mut tables = Vec::new();
+    let mut slave_offsets = Vec::new();
     for response in fetch_progress(broker, client, slaves).await {
         let SlaveProgress {
             slave_address: slave,
@@ -829,7 +886,7 @@ pub(crate) async fn recover_offsets(
         }
 
         match offsets {
-            Ok(offsets) => tables.push(offsets),
+            Ok(offsets) => slave_offsets.push(offsets),
             Err(error) => tracing::warn!(
                 slave,
                 %error,
@@ -848,8 +905,8 @@ pub(crate) async fn recover_offsets(
         }
     }
 
-    if !tables.is_empty() {
-        merge_offsets(broker, tables);
+    if !slave_offsets.is_empty() {
+        merge_offsets(broker, slave_offsets);
         broker
             .metadata
             .offsets
@@ -859,9 +916,12 @@ pub(crate) async fn recover_offsets(
 
 /// Merges the consumer offsets of slaves into this master's.
 ///
-/// A slave that has advanced the offset of the half messages has sent the open ones to another
-/// master. Of a slave that has missed a deletion or a reset, only that offset is used; it sends its
-/// consumers' offsets once it has caught up.
+/// The offset of the transaction check in the half message queue is special. A slave advances it
+/// only after forwarding the open half messages to another master, so the range that it has
+/// advanced over is recorded as escaped.
+///
+/// If a slave has missed a deletion or a reset, only that special offset is used. The slave sends
+/// its consumers' offsets once it has caught up.
 fn merge_offsets(broker: &BrokerState, slaves: Vec<PeerConsumerOffsets>) {
     let half_key = format!("{TRANS_HALF_TOPIC}@{TRANSACTION_GROUP}");
     let usable_offsets = |mut slave: PeerConsumerOffsets| {
@@ -883,21 +943,24 @@ fn merge_offsets(broker: &BrokerState, slaves: Vec<PeerConsumerOffsets>) {
     }
 }
 
-/// Copies the progress of other slaves, before this slave acts for the master. One of them may have
-/// acted before.
+/// Copies the progress of the other slaves, before this slave acts for the master. One of them may
+/// have acted for the master before, and delivered messages that must not be delivered again.
 pub(crate) async fn merge_slave_progress(
     broker: &Arc<BrokerState>,
     client: &RemotingClient,
     slaves: &[String],
 ) {
-    // From now on, this slave's deliveries are not recorded in any log.
+    // From now on, this slave's deliveries are not recorded in any log, so detach its state from
+    // the state log.
     broker
         .state_log
         .detach(broker.state_log.end_offset(), || {});
 
+    // The progress of a slave whose log has diverged from this one refers to other messages, so
+    // leave such slaves out.
     let comparisons = slaves.iter().map(|slave| async move {
         match compare_with_slave(broker, client, slave).await {
-            Ok(SlaveLogComparison::Stock | SlaveLogComparison::Matching(_)) => Some(slave.clone()),
+            Ok(SlaveLogComparison::Apache | SlaveLogComparison::Matching(_)) => Some(slave.clone()),
             Ok(SlaveLogComparison::Diverged) => None,
             Ok(SlaveLogComparison::Unknown(error)) | Err(error) => {
                 tracing::warn!(slave, %error, "acting without the progress of another slave");
@@ -946,6 +1009,9 @@ fn merge_slave_commits(broker: &BrokerState, peer_offsets: ConsumerOffsetSeriali
 
 /// Copies the metadata of a slave back to a master that may have lost it. The metadata is on disk
 /// when this returns. `is_volume_lost` says whether the master's volume was lost.
+///
+/// The master has already copied the slave's log. If its state is attached to the state log, the
+/// topics, groups and request modes come from that log, and the slave's tables are not used.
 pub(super) async fn recover_metadata(
     broker: &Arc<BrokerState>,
     client: &RemotingClient,
@@ -960,18 +1026,20 @@ pub(super) async fn recover_metadata(
     let modes = fetch_request_modes(client, slave).await?;
 
     match fetch_users(broker, client, slave, None).await? {
-        AclUserSyncResponse::Table(users) => {
+        UserSyncResponse::Table(users) => {
             metadata.users.replace_if_newer(users);
         }
-        AclUserSyncResponse::Same => {}
-        AclUserSyncResponse::Withheld(reason) => {
+        UserSyncResponse::NothingToCopy => {}
+        UserSyncResponse::Withheld(reason) => {
             tracing::warn!(slave, "users are not copied back from the slave: {reason}");
         }
     }
 
+    // Apply the state records in the copied log, then decide whether they can be trusted.
     log.tick();
     if is_volume_lost && !info.logs_state() {
-        // The state records in the slave's log are older than its tables.
+        // The slave's state did not come from the log, so its tables are newer than the state
+        // records. Detach, so that the tables are copied below.
         log.detach(log.end_offset(), || {});
     }
     if !log.is_attached() {
@@ -987,9 +1055,10 @@ pub(super) async fn recover_metadata(
 
     merge_offsets(broker, vec![offsets]);
 
-    // A slave that has not acted as master knows no more than the log, and its progress may refer
-    // to a part of the log that it has truncated.
-    if !(log.is_attached() && info.logs_state()) {
+    // A slave whose state follows the log has not acted as master. It knows no more than the log,
+    // and its progress may even refer to a part of the log that it has truncated.
+    let is_progress_logged = log.is_attached() && info.logs_state();
+    if !is_progress_logged {
         if let Some((_, delays)) = delays {
             broker.schedule.recover_from_slave(delays);
         }
@@ -997,6 +1066,7 @@ pub(super) async fn recover_metadata(
             broker.timers.apply_peer_progress(timers);
         }
     }
+
     if let Some(modes) = modes
         && is_volume_lost
         && !broker.state_log.is_attached()
@@ -1004,6 +1074,7 @@ pub(super) async fn recover_metadata(
         broker.metadata.request_modes.sync_from_master(modes);
     }
 
+    // Save the result. `flush` returns whether all tables were written.
     broker
         .metadata
         .offsets
@@ -1029,6 +1100,9 @@ struct PeerConsumerOffsets {
 }
 
 /// Fetches all consumer offsets of another broker, page by page.
+///
+/// A response names its last key in [`OFFSETS_AFTER_FIELD`] if more pages follow, and the next
+/// request continues after that key. A stock broker returns everything in one response.
 async fn fetch_consumer_offsets(
     client: &RemotingClient,
     address: &str,
@@ -1043,8 +1117,8 @@ async fn fetch_consumer_offsets(
         let response = peer::call(client, address, request, CALL_TIMEOUT).await?;
         let page: ConsumerOffsetSerializeWrapper = decode_body(&response)?;
 
-        // The version of the first page is kept: later pages may contain newer rows, but never
-        // older ones.
+        // Keep the version and the state log position of the first page: later pages may contain
+        // newer rows, but never older ones.
         offsets.data_version = offsets.data_version.or(page.data_version);
         let position = peer::parse_number(STATE_LOG_POSITION, response.ext(STATE_LOG_POSITION))?;
         state_log_position = state_log_position.or(position);
@@ -1056,6 +1130,7 @@ async fn fetch_consumer_offsets(
                 .extend(commits);
         }
 
+        // Continue only if the cursor advances, so that a faulty peer cannot cause an endless loop.
         match response.ext(OFFSETS_AFTER_FIELD) {
             Some(last_key) if *last_key > *cursor => cursor = last_key.to_owned(),
             _ => {
@@ -1068,7 +1143,8 @@ async fn fetch_consumer_offsets(
     }
 }
 
-/// Fetches the delay offsets of another broker, with its [`DELIVERED_BELOW`] position.
+/// Fetches the delay offsets of another broker, with its [`DELIVERED_BELOW`] position. Returns
+/// `None` if that broker has no delay offsets.
 async fn fetch_delay_offsets(
     client: &RemotingClient,
     address: &str,
@@ -1080,7 +1156,7 @@ async fn fetch_delay_offsets(
     if response.body.is_empty() {
         return Ok(None);
     }
-    // A stock broker does not send this field.
+    // A stock broker does not send this field. Position 0 lets its offsets be applied at once.
     let delivered_below = peer::parse_number(DELIVERED_BELOW, response.ext(DELIVERED_BELOW))?;
     Ok(Some((
         delivered_below.unwrap_or(0),
@@ -1088,8 +1164,8 @@ async fn fetch_delay_offsets(
     )))
 }
 
-/// Asks a broker for the progress of timer messages (60). A 4.9 broker does not know this request,
-/// and timers may be switched off.
+/// Asks a broker for the progress of timer messages (60). `is_master` says whether that broker is
+/// the master. Returns `None` if it has no timers: it runs 4.9, or has them switched off.
 async fn fetch_timer_progress(
     broker: &BrokerState,
     client: &RemotingClient,
@@ -1107,25 +1183,29 @@ async fn fetch_timer_progress(
 }
 
 /// What a broker answers when it is asked for its users.
-enum AclUserSyncResponse {
+enum UserSyncResponse {
     /// The users have not changed, this broker has no credentials to ask with, or the other broker
     /// is a stock broker.
-    Same,
+    NothingToCopy,
     Table(AclUserTableSnapshot),
     /// The other broker refuses to share its users, for this reason.
     Withheld(String),
 }
 
-/// Asks a broker for its users. They include passwords, so the request needs a super user. `local_version`
-/// is the version that this broker has.
+/// Asks a broker for its users, page by page. They include passwords, so the request needs the
+/// credentials of a super user.
+///
+/// `local_version` is the version that this broker has. If the other broker has the same version,
+/// it responds with an empty body. Otherwise each page but the last names its last user in
+/// [`USERS_AFTER`], and the next request continues after that user.
 async fn fetch_users(
     broker: &BrokerState,
     client: &RemotingClient,
     address: &str,
     local_version: Option<DataVersion>,
-) -> Result<AclUserSyncResponse, MetadataSyncError> {
+) -> Result<UserSyncResponse, MetadataSyncError> {
     if broker.node.settings.inner_client_credentials.is_none() {
-        return Ok(AclUserSyncResponse::Same);
+        return Ok(UserSyncResponse::NothingToCopy);
     }
 
     let version_json = local_version.and_then(|version| serde_json::to_string(&version).ok());
@@ -1142,21 +1222,25 @@ async fn fetch_users(
             .map_err(PeerBrokerRequestError::Invoke)?;
         match response.code {
             response_code::SUCCESS if response.body.is_empty() => {
-                return Ok(AclUserSyncResponse::Same);
+                return Ok(UserSyncResponse::NothingToCopy);
             }
             response_code::SUCCESS => {}
             // A stock broker does not share its users.
-            response_code::REQUEST_CODE_NOT_SUPPORTED => return Ok(AclUserSyncResponse::Same),
+            response_code::REQUEST_CODE_NOT_SUPPORTED => {
+                return Ok(UserSyncResponse::NothingToCopy);
+            }
+            // Being busy is temporary, so it fails the round. Any other code is a refusal.
             response_code::SYSTEM_BUSY => {
                 return Err(PeerBrokerRequestError::refused(address, ALL_USERS, response).into());
             }
             _ => {
-                return Ok(AclUserSyncResponse::Withheld(
+                return Ok(UserSyncResponse::Withheld(
                     response.remark.unwrap_or_default(),
                 ));
             }
         }
 
+        // All pages must come from the same version of the table.
         let page: AclUserTableSnapshot = decode_body(&response)?;
         if !cursor.is_empty() && page.data_version != table.data_version {
             return Err(MetadataSyncError::UsersChanged);
@@ -1166,7 +1250,7 @@ async fn fetch_users(
 
         match response.ext(USERS_AFTER) {
             Some(last_name) if *last_name > *cursor => cursor = last_name.to_owned(),
-            _ => return Ok(AclUserSyncResponse::Table(table)),
+            _ => return Ok(UserSyncResponse::Table(table)),
         }
     }
 }

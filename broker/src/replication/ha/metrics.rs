@@ -19,6 +19,7 @@ pub(crate) fn write_metrics(page: &mut MetricsPage, broker: &BrokerState) {
     }
 }
 
+/// Writes the metrics of a master: how far each connected slave has copied the log.
 fn write_replicas(page: &mut MetricsPage, broker: &BrokerState) {
     page.flag(
         "rocketmq_ha_unsettled",
@@ -38,7 +39,9 @@ fn write_replicas(page: &mut MetricsPage, broker: &BrokerState) {
     let lag = |acked: u64| written.saturating_sub(acked);
     let per_slave = |value_of: &dyn Fn(&SlaveReplica) -> u64| -> Vec<(MetricLabels, u64)> {
         let row = |(index, replica): (usize, &Arc<SlaveReplica>)| {
-            // The port changes with each connection, and would begin a new series.
+            // Label a slave by its host only: its port changes with each connection, which would
+            // begin a new series. Further slaves on the same host get a number, as in "10.0.0.1
+            // (2)".
             let host = replica.peer.ip();
             let same_host = replicas[..index].iter().filter(|r| r.peer.ip() == host);
             let label = match same_host.count() {
@@ -67,6 +70,7 @@ fn write_replicas(page: &mut MetricsPage, broker: &BrokerState) {
     );
 }
 
+/// Writes the metrics of a slave: the state of its connection to the master.
 fn write_link(page: &mut MetricsPage, broker: &BrokerState) {
     let ha_client = broker.ha_client.status();
     page.flag(
@@ -75,6 +79,7 @@ fn write_link(page: &mut MetricsPage, broker: &BrokerState) {
         ha_client.connected,
     );
 
+    // The gauge has no sample while the lag is unknown.
     let lag = broker.ha_client.lag(broker.store.written_offset());
     page.gauges(
         "rocketmq_ha_lag_bytes",

@@ -20,7 +20,9 @@ fn has_elections(config: &BrokerConfig) -> bool {
     config.enable_controller_mode || config.enable_dleger_commit_log
 }
 
-/// Whether this broker may copy its log from the member that is registered with `broker_id`.
+/// Whether this broker may copy its log from the member that is registered with `broker_id`. With
+/// elections, any member will do. With fixed roles, a slave copies from the master, and a master
+/// from a slave.
 fn copies_from(config: &BrokerConfig, broker_id: i64) -> bool {
     let is_slave = config.broker_role == BrokerRole::Slave;
     has_elections(config) || is_slave == (broker_id == MASTER_ID)
@@ -36,6 +38,7 @@ pub(crate) async fn has_log_source(settings: &BrokerSettings, tls: &Arc<TlsConte
         ..ClientConfig::default()
     });
 
+    // The candidates are the registered members, and the master that `haMasterAddress` names.
     let registered = registered_members(config, client.clone()).await;
     let mut members = registered.unwrap_or_default();
     if let Some(address) = default_main_address(&config.ha_master_address) {
@@ -47,7 +50,7 @@ pub(crate) async fn has_log_source(settings: &BrokerSettings, tls: &Arc<TlsConte
     let answers = members.into_iter().map(async |(address, id)| {
         match fetch_peer_info(client, &address).await {
             Ok(Some(info)) => info.broker_name == config.broker_name && !info.is_empty(),
-            // Apache's broker sends its log only as a master.
+            // A stock broker does not say whether it has a log, and sends its log only as a master.
             Ok(None) => id == MASTER_ID,
             Err(_) => false,
         }
@@ -77,7 +80,8 @@ pub(crate) fn require_log_copy(config: &BrokerConfig) -> io::Result<()> {
     store::sync_parent_dir(&path)
 }
 
-/// Whether [`require_log_copy`] was called, also by an earlier process.
+/// Whether this process or an earlier one has called [`require_log_copy`], and the marker has not
+/// been cleared since.
 pub(super) fn is_copy_required(config: &BrokerConfig) -> bool {
     marker_path(config).try_exists().unwrap_or(true)
 }

@@ -5,7 +5,8 @@
 //!   slave has and decides what is replicated.
 //! * `slave`: copies the log of a master. [`broker_core::replication::ha_client`] is the state that
 //!   other parts may read.
-//! * `peer`, `divergence`: requests between our own brokers before a stream begins, and the search for
+//! * `peer`, `divergence`: requests between our own brokers before a stream begins, and the search
+//! for
 //!   the position at which two logs differ.
 //! * `metrics`: both sides in `/metrics`.
 //! * `catch_up`: a master that starts first gets back from its slaves what it may have lost.
@@ -70,6 +71,7 @@ const TICK: Duration = Duration::from_millis(100);
 /// State that the replication tasks share with the broker that started them.
 #[derive(Default)]
 pub struct HaService {
+    /// Wakes the tasks of a slave that wait for its own log to advance.
     growth_notifier: CommitLogGrowthNotifier,
     /// Wakes the tasks of `slave_connections` when there is new log data for them to send.
     send_notifier: CommitLogGrowthNotifier,
@@ -102,8 +104,8 @@ impl Drop for GrowthWaiterGuard<'_> {
 
 impl CommitLogGrowthNotifier {
     fn is_awaited(&self) -> bool {
-        // Pairs with the fence in `moved_unless`: either the waiting task sees the new watermark,
-        // or this thread sees the waiting task.
+        // Pairs with the fence in `wait_for_growth`: either the waiting task sees the new
+        // watermark, or this thread sees the waiting task.
         fence(Ordering::SeqCst);
         self.waiting_task_count.load(Ordering::Relaxed) > 0
     }
@@ -114,8 +116,9 @@ impl CommitLogGrowthNotifier {
         }
     }
 
-    /// Returns immediately if `ready` returns true, and otherwise once the log has grown.
-    async fn moved_unless(&self, ready: impl Fn() -> bool) {
+    /// Returns immediately if `ready` returns true, and otherwise once the log has grown. `ready`
+    /// is called after the task has registered as a waiter, so no growth is missed.
+    async fn wait_for_growth(&self, ready: impl Fn() -> bool) {
         let mut moved = pin!(self.grown.notified());
         moved.as_mut().enable();
         self.waiting_task_count.fetch_add(1, Ordering::Relaxed);
@@ -135,7 +138,11 @@ impl HaService {
         }
     }
 
-    /// Called when a watermark of the store has moved.
+    /// Wakes the tasks that wait for the log to grow. Called when a watermark of the store has
+    /// moved.
+    ///
+    /// On an event loop, new data is sent to the slaves from there, which saves waking the
+    /// replication thread.
     pub(crate) fn log_moved(self: Arc<Self>, event_loop: &EventLoop) {
         self.growth_notifier.raise();
         if !EventLoop::is_current() {
@@ -210,11 +217,13 @@ pub(crate) fn is_in_sync(broker: &BrokerState, replica: &replicas::SlaveReplica)
         <= InSyncReplicaPolicy::new(&broker.node.config()).max_gap_bytes
 }
 
-/// The response to GET_BROKER_HA_STATUS (907).
+/// The response to GET_BROKER_HA_STATUS (907). A slave describes its connection to the master, and
+/// a master its connections to the slaves.
 pub(crate) fn status(broker: &BrokerState) -> HARuntimeInfo {
     let to_long = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
     let confirm_offset = broker.store.confirm_offset();
 
+    // In controller mode, a member without a role reports as a slave too.
     let is_slave = broker.node.role.role() == ReplicaRole::Slave;
     if is_slave || (broker.controller_mode_state.get().is_some() && !broker.node.is_master()) {
         let ha_client = broker.ha_client.status();
@@ -268,8 +277,8 @@ pub(crate) fn initial_role(config: &BrokerConfig, store: &MessageStore) -> RoleS
     let mut role = RoleState::configured(config);
     let has_elections = config.enable_controller_mode || config.enable_dleger_commit_log;
     if role.role == ReplicaRole::Slave && !has_elections {
-        // An administrator may promote this slave, which cannot know whether it has its master's
-        // whole log.
+        // An administrator may later promote this slave, which may lack the end of its master's
+        // log. The mark then makes it rewind the consumers that have read past the end of this log.
         store.mark_lost_tail();
     }
     if catch_up::is_needed(config, &role) {
@@ -281,12 +290,14 @@ pub(crate) fn initial_role(config: &BrokerConfig, store: &MessageStore) -> RoleS
 
 /// The replication port. It is bound before the store is opened.
 pub(crate) struct HaListener {
+    /// `None` with DLedger, which replicates through its own port.
     listener: Option<runtime::net::UnregisteredTcpListener>,
     port: u16,
 }
 
 impl HaListener {
-    /// Uses `haListenPort`, or else the port above the main port, as upstream does.
+    /// Binds `haListenPort`. If that is 0, binds the port above the main port, as upstream does, or
+    /// any free port if `listenPort` is 0 too. With DLedger, nothing is bound.
     pub(crate) fn bind(
         settings: &BrokerSettings,
         main_port: u16,
@@ -335,7 +346,8 @@ impl HaContext {
     }
 }
 
-/// Starts the replication thread; [`HaService::stop`] ends it.
+/// Starts the replication thread; [`HaService::stop`] ends it. Does nothing with DLedger, where
+/// `listener` has no socket.
 pub(crate) fn start(
     broker: &Arc<BrokerState>,
     ha: &Arc<HaService>,
@@ -358,6 +370,7 @@ pub(crate) fn start(
         listener.register()?
     };
 
+    // Every broker accepts slaves. Its other tasks depend on whether its role is elected or fixed.
     let run = async move {
         let stop = context.ha.stop.clone();
         let role_tasks = async {

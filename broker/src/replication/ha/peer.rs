@@ -47,7 +47,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for an acting slave to stop. One attempt to send a message takes at most 3 s.
 const END_ACTING_WAIT: Duration = Duration::from_secs(4);
 const END_ACTING_TIMEOUT: Duration = Duration::from_secs(5);
-/// Fields of EXCHANGE_BROKER_HA_INFO.
+/// The ext fields of EXCHANGE_BROKER_HA_INFO: this one and the next two.
 const MASTER_HA_ADDRESS: &str = "masterHaAddress";
 const MASTER_FLUSH_OFFSET: &str = "masterFlushOffset";
 const MASTER_ADDRESS: &str = "masterAddress";
@@ -66,12 +66,13 @@ pub(super) struct PeerReplicationInfo {
     /// The address of the broker's replication port.
     pub(super) ha_address: String,
     pub(super) segment_size: u64,
-    /// The start of the broker's log, which has whole messages up to `confirm_offset` and bytes up
-    /// to `written_offset`.
+    /// The start of the broker's log.
     #[serde(rename = "min")]
     pub(super) min_phy_offset: u64,
+    /// The end of the bytes in the broker's log, which may be in the middle of a message.
     #[serde(rename = "written")]
     pub(super) written_offset: u64,
+    /// The end of the whole, visible messages in the broker's log.
     #[serde(rename = "confirmed")]
     pub(super) confirm_offset: u64,
     /// The epochs of the broker's log, if it is an elected master that accepts slaves.
@@ -127,6 +128,7 @@ impl EscapedMessageOffsets {
 }
 
 impl PeerReplicationInfo {
+    /// Describes this broker.
     fn of(broker: &BrokerState) -> Self {
         let role = broker.node.role.current();
         let store = &broker.store;
@@ -135,10 +137,11 @@ impl PeerReplicationInfo {
             .controller_mode_state
             .get()
             .map(|election| election.replica());
-        // The end of the log is read before its start. Otherwise a deletion in between could make the
-        // log look longer than it is.
+        // Read the end of the log now, and its start later. Otherwise a deletion in between could
+        // make the log look longer than it is.
         let confirm_offset = store.confirm_offset();
         let written_offset = store.written_offset();
+
         let master = member.filter(|member| member.leading_epoch().is_some());
         let epochs = master.map(|master| master.epochs().clone());
 
@@ -151,6 +154,9 @@ impl PeerReplicationInfo {
             cluster_name: broker.node.settings.raw_config.broker_cluster_name.clone(),
             broker_name: broker.node.name().to_owned(),
             broker_id: role.broker_id,
+            // The role tells slaves whether they may connect. So a broker that accepts slaves
+            // calls itself master even before it serves clients, and a master whose lease has
+            // expired does not.
             role: match role.role {
                 _ if epochs.is_some() => "MASTER",
                 ReplicaRole::Master if broker.state_log.has_lease_expired() => "UNDECIDED",
@@ -243,7 +249,9 @@ pub(crate) fn get_peer_info(
     RemotingCommand::response(response_code::SUCCESS).json_body(&PeerReplicationInfo::of(broker))
 }
 
-/// Serves HA_FOLLOW. A slave that already follows a master stays with it.
+/// Serves HA_FOLLOW: makes the sender this slave's master. The request is ignored if the sender
+/// belongs to another group, if the master is elected, or if this slave is already connected to a
+/// master.
 pub(crate) fn follow(broker: &Arc<BrokerState>, request: &RemotingCommand) -> RemotingCommand {
     let master: PeerReplicationInfo = match serde_json::from_slice(&request.body) {
         Ok(master) => master,
@@ -288,21 +296,24 @@ pub(super) async fn end_acting(client: &RemotingClient, broker: &BrokerState, sl
     }
 }
 
-/// Serves EXCHANGE_BROKER_HA_INFO (906). A returning 5.x master sends it to each slave before it
-/// takes their offsets and registers. A starting 5.x slave sends it to learn its master's
-/// addresses.
+/// Serves EXCHANGE_BROKER_HA_INFO (906), which has two uses:
+///
+/// - A returning master sends it to each slave, with its addresses, before it copies their offsets
+///   and registers. The slave stops acting for the master, and connects to it.
+/// - A starting 5.x slave sends it to its master, without addresses. The master responds with its
+///   own.
 pub(crate) fn exchange_ha_info(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RemotingCommand {
     let success = RemotingCommand::response(response_code::SUCCESS);
     let role = broker.node.role.role();
-    let master = request
+    let master_ha_address = request
         .ext(MASTER_HA_ADDRESS)
         .filter(|address| !address.is_empty());
 
-    match (master, role) {
-        (Some(master), ReplicaRole::Slave) => {
+    match (master_ha_address, role) {
+        (Some(master_ha_address), ReplicaRole::Slave) => {
             let now = broker.node.clock.monotonic();
             if !broker.acting_master.end_for_master(now, END_ACTING_WAIT) {
                 return RemotingCommand::error(
@@ -311,8 +322,10 @@ pub(crate) fn exchange_ha_info(
                 );
             }
 
-            // A stock master registers only once this slave copies its log. Its main address comes
-            // from the name servers later, because a returning master's metadata is stale.
+            // A stock master registers only once this slave copies its log, so use the announced
+            // replication address at once. Keep the announced main address out of the role: the
+            // slave would copy metadata from there, and a returning master's metadata is stale.
+            // That address comes from the name servers later.
             let announced_address = request
                 .ext(MASTER_ADDRESS)
                 .filter(|address| !address.is_empty());
@@ -321,7 +334,7 @@ pub(crate) fn exchange_ha_info(
             });
             Leadership::of(broker).update_master(|current| {
                 if current.address.is_none() {
-                    current.ha_address = Some(master.to_owned());
+                    current.ha_address = Some(master_ha_address.to_owned());
                 }
             });
             success
@@ -400,8 +413,9 @@ pub(crate) async fn check_group(
 ) -> Result<(), ReplicationError> {
     match fetch_peer_info(&broker.other_masters_client, address).await {
         Ok(Some(info)) => Ok(info.check_group(broker, address)?),
-        // Apache's broker does not report its group. Nor does a broker that rejects this broker's
-        // credentials, which the forwarded request may be about to repair.
+        // The group is unknown in these cases, so let the check pass. A stock broker does not
+        // report its group. Nor does a broker that rejects this broker's credentials, and the
+        // request that the caller wants to forward may be the one that repairs them.
         Ok(None)
         | Err(PeerBrokerRequestError::Refused {
             code: response_code::NO_PERMISSION | response_code::SYSTEM_ERROR,
@@ -411,7 +425,8 @@ pub(crate) async fn check_group(
     }
 }
 
-/// Whether a name server lists the member at this address.
+/// Whether the member at this address says that it is registered with a name server. False if it
+/// does not respond.
 pub(crate) async fn is_registered(broker: &BrokerState, address: &str) -> bool {
     let info = fetch_peer_info(&broker.other_masters_client, address).await;
     info.ok().flatten().is_some_and(|info| info.is_registered)
@@ -541,7 +556,8 @@ async fn call_peer_info(
     address: &str,
     request: RemotingCommand,
 ) -> Result<Option<PeerReplicationInfo>, PeerBrokerRequestError> {
-    // A RocketCluster broker may reject the request with other codes, for example while it is busy.
+    // Only this code identifies a stock broker. A RocketCluster broker may reject the request with
+    // other codes, for example while it is busy.
     let absent = [response_code::REQUEST_CODE_NOT_SUPPORTED];
     let Some(response) = call_optional(client, address, request, TIMEOUT, &absent).await? else {
         return Ok(None);
@@ -550,9 +566,12 @@ async fn call_peer_info(
     Ok((info.features & FEATURE_EXACT_START != 0).then_some(info))
 }
 
-/// The address at which this broker sends its requests to the master. Name servers return
-/// `brokerIP1`, which is for clients and may be unreachable from here. The replication address has
-/// the host of `brokerIP2`, which is for slaves, so the main port is first tried at that host.
+/// The address at which this broker sends its requests to the master.
+///
+/// `reported` is the master's address from the name servers. Its host is `brokerIP1`, which is for
+/// clients and may be unreachable from here. The replication address has the host `brokerIP2`,
+/// which is for slaves. So this returns the main port at that host if the master responds there,
+/// and otherwise `reported`.
 pub(crate) async fn main_address(
     client: &RemotingClient,
     broker: &BrokerState,
@@ -570,7 +589,7 @@ pub(crate) async fn main_address(
         return reported.to_owned();
     };
 
-    // Behind a gateway, another broker may have this port.
+    // Check who responds: behind a gateway, this port may belong to another broker.
     let is_master = match fetch_peer_info(client, &candidate).await {
         Ok(Some(info)) => info.address == reported,
         Ok(None) => {
@@ -652,7 +671,7 @@ pub(super) async fn fetch_upstream_range(
     let offset =
         |key: &'static str| parse_number::<i64>(key, table.table.get(key).map(String::as_str));
     let range = offset("commitLogMinOffset")?.zip(offset("commitLogMaxOffset")?);
-    // An empty log begins at -1.
+    // Upstream reports -1 as the start of an empty log, so clamp to 0.
     Ok(range.map(|(min, end)| (min.max(0).unsigned_abs(), end.max(0).unsigned_abs())))
 }
 

@@ -21,7 +21,7 @@ pub const MAX_CHUNK: u32 = config::broker::MAX_HA_CHUNK;
 
 /// The first report of a member in controller mode. Its complement is not a possible position.
 const MEMBER_MAGIC: i64 = i64::MIN;
-/// Sizes that mark the headers of controller mode.
+/// The size fields that mark a header as a confirm offset or a ping, in controller mode.
 const CONFIRM_SIZE: i32 = i32::MIN;
 const PING_SIZE: i32 = i32::MIN + 1;
 
@@ -182,7 +182,11 @@ pub struct HaTransferStreamDecoder {
 }
 
 impl HaTransferStreamDecoder {
-    /// Takes the next part off `input`; `None` if it needs more bytes.
+    /// Takes the next event off `input`; `None` if it needs more bytes.
+    ///
+    /// The stream is a sequence of chunks. Each has a header, with an 8-byte position and a 4-byte
+    /// size, followed by that many bytes of the log. Size 0 and two negative sizes mark headers
+    /// without data.
     pub fn next<'a>(
         &mut self,
         input: &mut &'a [u8],
@@ -191,6 +195,7 @@ impl HaTransferStreamDecoder {
             return Ok(None);
         }
 
+        // Inside a chunk: return as much of its data as has arrived.
         if self.remaining_bytes > 0 {
             let length = input.len().min(self.remaining_bytes as usize);
             let (bytes, rest) = input.split_at(length);
@@ -205,6 +210,7 @@ impl HaTransferStreamDecoder {
             }));
         }
 
+        // Between chunks: collect the next header, which may arrive in pieces.
         let length = input.len().min(HEADER_BYTES - self.header_len);
         let (bytes, rest) = input.split_at(length);
         *input = rest;

@@ -14,22 +14,25 @@ use super::catch_up::registered_slaves;
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 impl HaService {
-    /// On a master that rejects sends and is still registered: waits until its running slaves have
-    /// the current log and, in controller mode, until a successor is elected if there is a
-    /// candidate. Gives up at `deadline`.
+    /// Hands over from a stopping master, which already rejects sends but is still registered.
+    ///
+    /// Waits until its running slaves have the current log. In controller mode, it also waits until
+    /// a successor is elected, if there is a candidate. Gives up at `deadline`.
     pub(crate) async fn retire(&self, broker: &BrokerState, deadline: Instant) {
         let end = broker.store.written_offset();
         let election_wait = broker.node.settings.election_timeout.duration() * 3 / 2;
         let mut catch_up = SlaveDrainProgress::new(broker, end);
 
         let handover = async {
+            // With fixed roles, there is nothing to wait for but the slaves.
             let Some(failover) = &self.failover else {
-                while broker.node.is_master() && !catch_up.check().await {
+                while broker.node.is_master() && !catch_up.has_finished().await {
                     sleep(POLL_INTERVAL).await;
                 }
                 return;
             };
 
+            // Tell the controller at once that this master stops, so that it names a successor.
             failover.report_now();
             let mut last_leading_at = Instant::now();
             loop {
@@ -37,13 +40,14 @@ impl HaService {
                 let must_stay = match activity {
                     ReplicaActivityInEpoch::Leading => {
                         last_leading_at = Instant::now();
-                        !catch_up.check().await
+                        !catch_up.has_finished().await
                             || failover.could_lose(end)
                             || failover.expects_successor()
                     }
-                    // The slaves have the whole log. This broker stays to forward requests to the
-                    // next master.
+                    // The slaves have the whole log. Stay for as long as an election may take, in
+                    // order to forward requests to the next master.
                     ReplicaActivityInEpoch::Resigned => last_leading_at.elapsed() < election_wait,
+                    // Another member leads, or this one never did.
                     _ => false,
                 };
                 if !must_stay {
@@ -103,10 +107,10 @@ impl<'a> SlaveDrainProgress<'a> {
 
     /// Whether, at this or an earlier call, all running slaves were connected and had the log up to
     /// `target_phy_offset`.
-    async fn check(&mut self) -> bool {
+    async fn has_finished(&mut self) -> bool {
         let broker = self.broker;
-        // Count first, because a slave that has caught up may stop while the name servers are
-        // queried.
+        // Count the connected slaves first. A slave that has caught up may disconnect while the
+        // name servers are queried, and would then look like a running slave that is missing.
         let connected_slaves = broker.replicas.slaves().len();
         if self.have_all_caught_up || is_slave_behind(broker, self.target_phy_offset) {
             return self.have_all_caught_up;

@@ -26,8 +26,8 @@ use super::{HaContext, TICK};
 /// First pause before a new attempt to reach the master; each further pause is twice as long.
 /// Upstream waits 5 s. We begin earlier, because a synchronous master answers SLAVE_NOT_AVAILABLE
 /// until its slave is back.
-const FIRST_RETRY: Duration = Duration::from_millis(100);
-const LAST_RETRY: Duration = Duration::from_secs(1);
+const MIN_RETRY_PAUSE: Duration = Duration::from_millis(100);
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which a slave asks for the end of its master's log, to know its lag.
 const MASTER_END_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,6 +46,8 @@ struct MasterEndpoints {
 }
 
 impl MasterEndpoints {
+    /// The endpoints of the master in `role`, where `haMasterAddress` overrides the replication
+    /// address. Returns `None` if this broker is not a slave, or knows neither address.
     fn of(context: &HaContext, role: &RoleState) -> Option<Self> {
         if role.role != ReplicaRole::Slave {
             return None;
@@ -74,11 +76,12 @@ impl MasterEndpoints {
     }
 }
 
-/// Follows the master for as long as this broker is a slave.
+/// Follows the master whenever this broker is a slave, and reconnects with a growing pause. Returns
+/// when the role channel closes.
 pub(super) async fn run(context: &HaContext) {
     let broker = &context.broker;
     let mut role = broker.node.role.subscribe();
-    let mut retry_pause = FIRST_RETRY;
+    let mut retry_pause = MIN_RETRY_PAUSE;
     let mut log_throttle = LogThrottle::for_starting_peer(Instant::now());
 
     loop {
@@ -93,7 +96,8 @@ pub(super) async fn run(context: &HaContext) {
             continue;
         };
 
-        // Follow the master until the connection ends or the master's address changes.
+        // Follow the master until the connection ends (`Some`) or the master's address changes
+        // (`None`).
         let initial_offset = broker.store.appended_offset();
         let started_at = Instant::now();
         let outcome = {
@@ -133,13 +137,14 @@ pub(super) async fn run(context: &HaContext) {
         }
         broker.ha_client.set_disconnected(reason);
 
-        // If the connection worked or lasted long, the master is up: the next attempt comes soon.
-        if broker.store.appended_offset() > initial_offset || started_at.elapsed() > LAST_RETRY {
-            retry_pause = FIRST_RETRY;
+        // If the connection brought data or lasted long, the master was up, so reset the backoff.
+        if broker.store.appended_offset() > initial_offset || started_at.elapsed() > MAX_RETRY_PAUSE
+        {
+            retry_pause = MIN_RETRY_PAUSE;
             log_throttle.record_success(Instant::now());
         }
         let _ = timeout(retry_pause, role.changed()).await;
-        retry_pause = (retry_pause * 2).min(LAST_RETRY);
+        retry_pause = (retry_pause * 2).min(MAX_RETRY_PAUSE);
     }
 }
 
@@ -152,7 +157,9 @@ enum MasterSoftwareKind {
 }
 
 /// Runs one replication connection, from the comparison of the logs until the connection ends.
+/// Returns `Ok` if the master has closed it.
 async fn follow(context: &HaContext, target: &MasterEndpoints) -> Result<(), ReplicationError> {
+    // Compare the logs before connecting, which also shows what kind of master this is.
     wait_persisted(context).await?;
     let main_address = find_main_address(context, target).await?;
     let (master, _) = prepare_stream(context, target, &main_address).await?;
@@ -170,18 +177,20 @@ async fn follow(context: &HaContext, target: &MasterEndpoints) -> Result<(), Rep
     let mut stream = connect(context, ha_address, is_rocketcluster).await?;
 
     // Compare again, because the master may have restarted with another log since the first
-    // comparison. From now on, a restart would end the connection.
+    // comparison. A later restart is noticed, because it closes the connection.
     let (current_master, start) = prepare_stream(context, target, &main_address).await?;
     if discriminant(&current_master) != discriminant(&master) {
         return Err(ReplicationError::MasterReplaced);
     }
 
     record_connection(context, ha_address, is_rocketcluster);
+
+    // While copying, poll the main port for the end of the master's log, to know the lag.
     let is_main_known = !matches!(master, MasterSoftwareKind::Unknown);
     let polled_address = is_main_known.then_some(main_address.as_str());
     tokio::select! {
         result = copy(context, &mut stream, start, None) => result,
-        () = watch_end(context, polled_address, is_rocketcluster) => Ok(()),
+        () = poll_master_end(context, polled_address, is_rocketcluster) => Ok(()),
     }
 }
 
@@ -215,7 +224,8 @@ pub(super) fn default_main_address(ha_address: &str) -> Option<String> {
     ))
 }
 
-/// Finds out what kind of master this is, and prepares this log for its stream.
+/// Finds out what kind of master this is, and prepares this log for its stream. Returns the kind,
+/// and the position at which the stream must begin.
 async fn prepare_stream(
     context: &HaContext,
     target: &MasterEndpoints,
@@ -232,6 +242,8 @@ async fn prepare_stream(
             MasterSoftwareKind::Apache,
             align_with_upstream(context, main_address).await?,
         ),
+        // The main address was only a guess, and no name server can correct it. Follow without
+        // any checks, as a stock slave does.
         Err(error)
             if error.is_connection_refused()
                 && target.address.is_none()
@@ -246,6 +258,7 @@ async fn prepare_stream(
         Err(error) => return Err(error.into()),
     };
 
+    // Metadata is copied only from a master whose log is related, so record that this one's is.
     broker
         .ha_client
         .update(|ha_client| ha_client.is_master_log_unrelated = Some(false));
@@ -260,6 +273,9 @@ async fn check_ha_master_address(
     master: &PeerReplicationInfo,
 ) -> Result<(), ReplicationError> {
     let configured = &context.broker.node.settings.raw_config.ha_master_address;
+
+    // Ask the broker at the default main port for `haMasterAddress`. The setting is outdated if
+    // that broker really owns the configured replication port, and is not the master.
     if let Some(address) =
         default_main_address(configured).filter(|address| address != main_address)
         && let Ok(Some(other)) = peer::fetch_peer_info(&context.client, &address).await
@@ -285,7 +301,8 @@ async fn align_with_master(
     if info.is_undecided() {
         return Err(ReplicationError::MasterUndecided { address });
     }
-    // The address is stale. This slave must not truncate its log to that of another slave.
+    // If the supposed master is a slave, the address is stale. This slave must not truncate its log
+    // to match another slave's.
     if info.is_slave() {
         return Err(ReplicationError::MasterIsSlave { address });
     }
@@ -304,7 +321,8 @@ async fn align_with_master(
     ))
 }
 
-/// Prepares this log for the stream of a stock master, whose log cannot be compared.
+/// Prepares this log for the stream of a stock master, whose log cannot be compared. Returns the
+/// position at which the stream must begin.
 async fn align_with_upstream(
     context: &HaContext,
     main_address: &str,
@@ -322,11 +340,13 @@ async fn align_with_upstream(
         check_segment_size(store, main_address, size)?;
     }
 
-    if let Some(from) = store.first_missing()
+    // If a file is missing in the middle of this log, and the master still has that part, copy
+    // again from there.
+    if let Some(gap_start) = store.first_missing()
         && let Some((min, end)) = peer::fetch_upstream_range(&context.client, main_address).await?
-        && (min..end).contains(&from)
+        && (min..end).contains(&gap_start)
     {
-        truncate_log(context, from).await?;
+        truncate_log(context, gap_start).await?;
     }
 
     match store.appended_offset() {
@@ -353,12 +373,12 @@ pub(super) fn record_connection(context: &HaContext, address: &str, is_rocketclu
     );
 }
 
-/// Lets an empty RocketCluster slave begin with a stock master's oldest message; a stock slave
-/// begins with the last file.
+/// Lets an empty slave begin with a stock master's oldest message, whereas a stock slave would
+/// begin with the master's last file.
 ///
-/// The slave must ask for a position, but position 0 means "the last file". So it asks for position
-/// 1 and writes the first byte itself. That byte is always 0: it is the highest byte of a message's
-/// length, and no message is that long.
+/// If the master's log begins at 0, the slave cannot ask for that position, because 0 means "the
+/// last file". So it asks for position 1 and writes the first byte itself. That byte is always 0:
+/// it is the highest byte of a message's length, and no message is that long.
 async fn oldest_upstream_position(
     context: &HaContext,
     main_address: &str,
@@ -403,7 +423,8 @@ pub(super) fn check_identity(
     check_segment_size(&context.broker.store, address, info.segment_size)
 }
 
-/// Opens a connection for a stream. Only a connection to a RocketCluster broker is encrypted.
+/// Opens a connection for a stream, trying each IP address of the host in turn. TLS is used only
+/// with a RocketCluster broker, because a stock broker's replication port does not support it.
 pub(super) async fn connect(
     context: &HaContext,
     address: &str,
@@ -446,7 +467,11 @@ pub(super) async fn wait_persisted(context: &HaContext) -> Result<(), Replicatio
     let all_written = async {
         while store.written_offset() < store.appended_offset() {
             let ready = || store.written_offset() >= store.appended_offset();
-            let _ = timeout(BUSY_PAUSE, context.ha.growth_notifier.moved_unless(ready)).await;
+            let _ = timeout(
+                BUSY_PAUSE,
+                context.ha.growth_notifier.wait_for_growth(ready),
+            )
+            .await;
             store.drive();
         }
     };
@@ -469,18 +494,25 @@ pub(super) async fn wait_persisted(context: &HaContext) -> Result<(), Replicatio
 }
 
 /// Makes this log a prefix of the master's log: truncates what the master does not have, or empties
-/// the log.
+/// the log. `info` describes the master at `address`.
+///
+/// Fails rather than discard this whole log if the master's log is empty, or covers the same
+/// positions with other messages.
 pub(super) async fn align(
     context: &HaContext,
     address: &str,
     info: &PeerReplicationInfo,
 ) -> Result<(), ReplicationError> {
     let store = &context.broker.store;
-    let min = store.min_phy_offset();
+    let start = store.min_phy_offset();
     let end = store.written_offset();
-    if min == end {
+
+    // An empty log only has to begin where the master's begins.
+    if start == end {
         return begin_at(store, info.min_phy_offset).await;
     }
+
+    // The master has probably lost its volume, and this log may be the only copy.
     if info.is_empty() {
         context
             .broker
@@ -488,27 +520,29 @@ pub(super) async fn align(
             .update(|ha_client| ha_client.is_master_log_unrelated = Some(true));
         return Err(ReplicationError::MasterLogEmpty {
             address: address.to_owned(),
-            bytes: end - min,
+            bytes: end - start,
         });
     }
 
+    // Find where the logs begin to differ. A file that is missing in this log counts as a
+    // difference.
     let master_log = PeerLogClient {
         client: &context.client,
         address,
     };
     let comparison = match divergence::missing_here(store, &master_log, info).await? {
-        Some(from) => CommitLogComparison::Until(from),
+        Some(from) => CommitLogComparison::SameUntil(from),
         None => divergence::compare(store, &master_log, info).await?,
     };
 
     let cut_at = match comparison {
         CommitLogComparison::Same if end <= info.written_offset => return Ok(()),
         CommitLogComparison::Same => info.written_offset,
-        CommitLogComparison::Until(common) => common,
-        // The logs overlap but share nothing. That is an error, unless this log holds only part of
-        // one message from a broken stream, which need not be kept.
-        CommitLogComparison::Nothing
-            if info.min_phy_offset < end && store.confirm_offset() > min =>
+        CommitLogComparison::SameUntil(common) => common,
+        // The logs cover common positions but share nothing, and this log has at least one whole
+        // message. Refuse to discard it.
+        CommitLogComparison::NothingInCommon
+            if info.min_phy_offset < end && store.confirm_offset() > start =>
         {
             context
                 .broker
@@ -516,32 +550,33 @@ pub(super) async fn align(
                 .update(|ha_client| ha_client.is_master_log_unrelated = Some(true));
             return Err(ReplicationError::UnrelatedLogs {
                 address: address.to_owned(),
-                local: min..end,
+                local: start..end,
                 remote: info.min_phy_offset..info.written_offset,
             });
         }
         // The master deleted old files while this slave was offline, or not even the first message
         // arrived completely.
-        CommitLogComparison::Nothing => {
+        CommitLogComparison::NothingInCommon => {
             tracing::warn!(
-                "this log ({min} to {end}) has nothing in common with the master's ({} to {}): copying all of it",
+                "this log ({start} to {end}) has nothing in common with the master's ({} to {}): copying all of it",
                 info.min_phy_offset,
                 info.written_offset
             );
-            cut_log(context, min).await?;
+            discard_log_from(context, start).await?;
             return begin_at(store, info.min_phy_offset).await;
         }
     };
 
     let kept_offset = kept_end(context, cut_at);
     truncate_log(context, kept_offset).await?;
-    if kept_offset == min {
+    if kept_offset == start {
         begin_at(store, info.min_phy_offset).await?;
     }
     Ok(())
 }
 
-/// Returns the position up to which to keep a log that equals the master's up to `common`.
+/// Returns the position up to which to keep a log that equals the master's up to `common`. That is
+/// normally `common` itself.
 ///
 /// If the truncation would remove the deletion of a topic, nothing is kept, because only a full
 /// copy rebuilds that topic's queues.
@@ -553,9 +588,13 @@ pub(super) fn kept_end(context: &HaContext, common: u64) -> u64 {
     context.broker.store.min_phy_offset()
 }
 
-/// Truncates the log at this position, in order to copy the rest from the master again.
+/// Truncates the log at `position`, in order to copy the rest from the master again. In controller
+/// mode, this first checks that truncating is allowed, and keeps a copy of the removed part.
 async fn truncate_log(context: &HaContext, position: u64) -> Result<(), ReplicationError> {
-    if context.failover().is_some_and(|f| !f.member().may_cut()) {
+    if context
+        .failover()
+        .is_some_and(|f| !f.member().may_truncate())
+    {
         return Err(ReplicationError::TruncationForbidden);
     }
 
@@ -568,11 +607,11 @@ async fn truncate_log(context: &HaContext, position: u64) -> Result<(), Replicat
     if let Some(failover) = context.failover() {
         failover.keep_truncated(position..end).await;
     }
-    cut_log(context, position).await
+    discard_log_from(context, position).await
 }
 
 /// Truncates the store at `position`, and resets the state that depends on the removed part.
-async fn cut_log(context: &HaContext, position: u64) -> Result<(), ReplicationError> {
+async fn discard_log_from(context: &HaContext, position: u64) -> Result<(), ReplicationError> {
     if let Some(failover) = context.failover() {
         failover.distrust().await?;
     }
@@ -608,8 +647,9 @@ pub(super) async fn begin_at(
     Ok(spawn_blocking(move || store.start_at(position)).await??)
 }
 
-/// Periodically asks for the end of the master's log; never returns.
-pub(super) async fn watch_end(
+/// Periodically asks for the end of the master's log, to know this slave's lag; never returns.
+/// Without `main_address`, it does nothing.
+pub(super) async fn poll_master_end(
     context: &HaContext,
     main_address: Option<&str>,
     is_rocketcluster: bool,
@@ -638,7 +678,12 @@ pub(super) async fn watch_end(
     }
 }
 
-/// Copies the stream until it ends, or until the log reaches `until`.
+/// Requests the stream from `start`, and appends it to the log until the master closes the
+/// connection, or until the log reaches `until`.
+///
+/// The slave acknowledges data by reporting the end of its log, whenever that has advanced and at
+/// least once per heartbeat interval. In controller mode it also echoes the master's pings, with
+/// the complement of their time, and applies the master's confirm offset.
 pub(super) async fn copy(
     context: &HaContext,
     stream: &mut MaybeTlsStream,
@@ -665,17 +710,20 @@ pub(super) async fn copy(
     let mut last_read_at = Instant::now();
     let mut last_write_at = Instant::now();
     let mut appender = HaStreamAppender::new(context);
+
+    // In controller mode: the failover service, and the epoch of this stream.
     let member = match (context.failover(), start) {
         (Some(failover), HaStreamStartPosition::Member(handshake)) => {
             Some((failover, handshake.master_epoch))
         }
         _ => None,
     };
+
     let mut reported_offset = ackable_offset();
     let mut input = vec![0; READ_BUFFER_BYTES];
     let mut tick = interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let mut meter = HaThroughputMeter::default();
+    let mut meter = ThroughputMeter::default();
 
     loop {
         if until.is_some_and(|until| store.written_offset() >= until) {
@@ -686,31 +734,32 @@ pub(super) async fn copy(
         let log_grown = context
             .ha
             .growth_notifier
-            .moved_unless(|| ackable_offset() > reported_offset);
+            .wait_for_growth(|| ackable_offset() > reported_offset);
 
-        // Wait for data, for the store to make progress, or for the next tick. Each may cause a
-        // report.
-        let mut report = None;
-        let mut echo = None;
+        // Wait for data, for the store to make progress, or for the next tick. Each of them may set
+        // the offset to report, which is sent below.
+        let mut offset_to_report = None;
+        let mut ping_echo = None;
         tokio::select! {
             read = stream.read(&mut input) => match read {
                 Ok(0) => return Ok(()),
                 Ok(length) => {
                     last_read_at = Instant::now();
-                    let bytes = appender.take(&input[..length]).await?;
+                    let bytes = appender.feed(&input[..length]).await?;
                     meter.count(context, bytes);
                     if acks_after_flush {
                         store.request_flush();
                     }
                     if ackable_offset() > reported_offset {
-                        report = Some(ackable_offset());
+                        offset_to_report = Some(ackable_offset());
                     }
                     if let Some((failover, epoch)) = member {
                         let may_confirm = failover.member().master_heard(epoch, failover.now());
                         if let Some(time_ms) = appender.unanswered_ping_time_ms.take() {
-                            // The report shows that this slave is alive, also without an echo.
-                            report = Some(ackable_offset());
-                            echo = may_confirm.then_some(!time_ms);
+                            // Always respond with a report, to show that this slave is alive. An
+                            // echo also extends the master's lease, so it needs `may_confirm`.
+                            offset_to_report = Some(ackable_offset());
+                            ping_echo = may_confirm.then_some(!time_ms);
                         }
                     }
                 }
@@ -718,9 +767,9 @@ pub(super) async fn copy(
             },
             () = log_grown, if has_unreported => {
                 if ackable_offset() > reported_offset {
-                    report = Some(ackable_offset());
+                    offset_to_report = Some(ackable_offset());
                 } else {
-                    // Another thread is writing or flushing.
+                    // The appended data is not written or flushed yet, so help it along.
                     store.drive();
                 }
             }
@@ -733,19 +782,19 @@ pub(super) async fn copy(
                 }
                 meter.tick(context);
                 if last_write_at.elapsed() >= heartbeat_interval {
-                    report = Some(ackable_offset());
+                    offset_to_report = Some(ackable_offset());
                 }
             }
         }
 
-        if let Some(end) = report {
+        if let Some(end) = offset_to_report {
             debug_assert!(
                 end <= store.written_offset(),
                 "a slave reports bytes that it lacks"
             );
             // The echo of a ping, if there is one, follows the position in the same write.
-            let values = [end, echo.unwrap_or(0)].map(u64::to_be_bytes);
-            let value_count = if echo.is_some() { 2 } else { 1 };
+            let values = [end, ping_echo.unwrap_or(0)].map(u64::to_be_bytes);
+            let value_count = if ping_echo.is_some() { 2 } else { 1 };
             stream
                 .write_all(values[..value_count].as_flattened())
                 .await?;
@@ -758,8 +807,8 @@ pub(super) async fn copy(
                 .update(|ha_client| ha_client.last_write_ms = now_ms);
         }
 
-        // This comes after the report, because it fills the consume queues, for which the master
-        // need not wait.
+        // Apply the master's confirm offset only after sending the report. Applying it fills the
+        // consume queues, and the master should not have to wait for that.
         if let (Some((failover, epoch)), Some(confirm)) =
             (member, appender.pending_confirm_offset.take())
         {
@@ -795,8 +844,12 @@ impl<'a> HaStreamAppender<'a> {
         }
     }
 
-    /// Handles the bytes of one read. Returns how many bytes of the log were among them.
-    async fn take(&mut self, mut input: &[u8]) -> Result<u64, ReplicationError> {
+    /// Handles the bytes of one read: appends the log data, and keeps the last confirm offset and
+    /// ping for the caller. Returns how many bytes of the log were appended.
+    ///
+    /// Fails if the stream does not continue at the end of this log. Only a log that ends at 0
+    /// accepts any position, because a stock master then begins with its last file.
+    async fn feed(&mut self, mut input: &[u8]) -> Result<u64, ReplicationError> {
         let store = &self.ha_context.broker.store;
         let ha_client = &self.ha_context.broker.ha_client;
         let mut log_bytes = 0;
@@ -826,6 +879,7 @@ impl<'a> HaStreamAppender<'a> {
                 HaStreamEvent::Data {
                     position, bytes, ..
                 } => {
+                    // If this log ends with a whole record, the stream must begin with a record.
                     let is_first_data = !self.has_appended;
                     self.has_appended = true;
                     if is_first_data
@@ -845,6 +899,7 @@ impl<'a> HaStreamAppender<'a> {
         Ok(log_bytes)
     }
 
+    /// Appends `bytes` at `position`, and waits for as long as the store is busy.
     async fn append(&self, position: u64, bytes: &[u8]) -> Result<(), ReplicationError> {
         let store = &self.ha_context.broker.store;
         loop {
@@ -852,7 +907,7 @@ impl<'a> HaStreamAppender<'a> {
                 Ok(_) => return Ok(()),
                 Err(PutError::Busy(_)) => {
                     store.drive();
-                    let moved = self.ha_context.ha.growth_notifier.moved_unless(|| false);
+                    let moved = self.ha_context.ha.growth_notifier.wait_for_growth(|| false);
                     let _ = timeout(BUSY_PAUSE, moved).await;
                 }
                 Err(error) => return Err(error.into()),
@@ -873,7 +928,7 @@ fn may_begin_record(bytes: &[u8], position: u64) -> bool {
     let magic = bytes.get(MAGIC_AT..).and_then(|b| b.first_chunk::<4>());
     let stored_position = bytes.get(POSITION_AT..).and_then(|b| b.first_chunk::<8>());
     match magic.map(|magic| u32::from_be_bytes(*magic)) {
-        // The other bytes have not arrived yet.
+        // `None`: too few bytes have arrived to tell. A blank record has no position to check.
         None | Some(BLANK) => true,
         Some(magic) if RECORDS.contains(&magic) => stored_position
             .is_none_or(|stored_position| u64::from_be_bytes(*stored_position) == position),
@@ -883,14 +938,14 @@ fn may_begin_record(bytes: &[u8], position: u64) -> bool {
 
 /// Counts the received bytes and periodically publishes them in the HA client's status.
 #[derive(Default)]
-struct HaThroughputMeter {
+struct ThroughputMeter {
     bytes: u64,
     /// The bytes received per tick during the last second.
     samples: VecDeque<(Instant, u64)>,
     has_received_since_publish: bool,
 }
 
-impl HaThroughputMeter {
+impl ThroughputMeter {
     fn count(&mut self, context: &HaContext, bytes: u64) {
         self.bytes += bytes;
         self.has_received_since_publish = true;

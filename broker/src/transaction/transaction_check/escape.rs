@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use broker_core::delay::delivery::{EscapeBridge, EscapeError, EscapeMessage};
 use broker_core::metadata::topic::TRANS_HALF_TOPIC;
-use broker_core::service::ServiceNextStepSchedule;
+use broker_core::service::NextStep;
 use broker_core::transaction::HalfMessageOffsets;
 use bytes::Bytes;
 use protocol::message::{property, remove_property};
@@ -48,18 +48,14 @@ fn outgoing<'a>(half: &HalfMessage<'a>) -> EscapeMessage<'a> {
 impl TransactionCheckService {
     /// One step on an acting master. `is_failing` says whether the previous step has failed, so
     /// that a failure is logged only once.
-    pub(super) fn escape_step(
-        &self,
-        others: &dyn EscapeBridge,
-        is_failing: &mut bool,
-    ) -> ServiceNextStepSchedule {
-        if !self.state.half_messages.is_loaded() && !self.read_queues() {
-            return ServiceNextStepSchedule::Retry(RETRY_AFTER);
+    pub(super) fn escape_step(&self, others: &dyn EscapeBridge, is_failing: &mut bool) -> NextStep {
+        if !self.state.half_messages.is_loaded() && !self.load_table() {
+            return NextStep::Retry(RETRY_AFTER);
         }
 
         let Err(reason) = self.send_open(others) else {
             *is_failing = false;
-            return ServiceNextStepSchedule::After(RETRY_INTERVAL);
+            return NextStep::After(RETRY_INTERVAL);
         };
 
         if !*is_failing {
@@ -69,11 +65,11 @@ impl TransactionCheckService {
                 "no other master takes an open half message; it stays here until one does, or until the master is back"
             );
         }
-        ServiceNextStepSchedule::Retry(RETRY_INTERVAL)
+        NextStep::Retry(RETRY_INTERVAL)
     }
 
-    /// Sends every open half message once. Returns the first error with which a message was
-    /// rejected.
+    /// Sends every open half message to another master, once. A rejected message stays open, and
+    /// the others are still sent. Returns the error of the first rejection.
     fn send_open(&self, others: &dyn EscapeBridge) -> Result<(), EscapeError> {
         let table = &self.state.half_messages;
         let end = self.state.store.max_offset(TRANS_HALF_TOPIC, 0);
@@ -85,21 +81,22 @@ impl TransactionCheckService {
             next_offset = last + 1;
             let records = self.read_open_records(offsets, end);
 
-            // The original of a copy may have been committed or rolled back. If the log was
-            // truncated right after a copy, both are open, and only one of them is sent.
+            // Do not send a message whose transaction has ended, for example through its original.
+            // Also send only one message per original: if the log was truncated right after a copy
+            // was made, both the copy and its original are open.
             let is_ended = |half: &HalfMessage<'_>| {
                 table.is_finished(half.offset) || is_of_deleted_topic(&self.state, half)
             };
             let mut original_offsets = HashSet::new();
-            let (halves, unsent): (Vec<_>, Vec<_>) = records
+            let (to_send, skipped): (Vec<_>, Vec<_>) = records
                 .iter()
                 .filter_map(|r| HalfMessage::parse(r))
                 .partition(|half| {
                     !is_ended(half) && original_offsets.insert(half.offset.original_queue_offset)
                 });
 
-            let messages: Vec<_> = halves.iter().map(outgoing).collect();
-            for (half, outcome) in halves.iter().zip(others.send(&messages)) {
+            let messages: Vec<_> = to_send.iter().map(outgoing).collect();
+            for (half, outcome) in to_send.iter().zip(others.send(&messages)) {
                 match outcome {
                     Ok(()) => {
                         table.finish(half.offset, end);
@@ -111,7 +108,8 @@ impl TransactionCheckService {
                 }
             }
 
-            for half in unsent.iter().filter(|half| is_ended(half)) {
+            // Close the ended messages too, so that the committed offset can pass them.
+            for half in skipped.iter().filter(|half| is_ended(half)) {
                 table.finish(half.offset, end);
                 table.mark_moved(half.offset, end);
             }
@@ -120,7 +118,8 @@ impl TransactionCheckService {
         result
     }
 
-    /// Reads the open half messages at these offsets, and finishes those that are gone from the log.
+    /// Reads the open half messages at these offsets, and finishes those that are gone from the
+    /// log.
     fn read_open_records(&self, offsets: Vec<i64>, end: i64) -> Vec<Bytes> {
         let mut records = Vec::with_capacity(offsets.len());
         for offset in offsets {

@@ -14,7 +14,9 @@ use store::{PutError, ReadError};
 
 use super::{GROUP, TransactionCheckService};
 use crate::append::half_message::{HalfMessage, op_properties};
-use crate::append::inner::{BrokerProducedMessage, append_inner, copy_of, of_broker, own_topic};
+use crate::append::inner::{
+    BrokerProducedMessage, append_inner, copy_of, of_broker, on_demand_topic,
+};
 use crate::transaction::half_queue::is_of_deleted_topic;
 use crate::transaction::op_queue::positions;
 
@@ -114,8 +116,8 @@ impl TransactionCheckService {
             return Ok(());
         }
 
-        let half_topic = own_topic(broker, TRANS_HALF_TOPIC)?;
-        let op_topic = own_topic(broker, ROCKSDB_TRANS_OP_HALF_TOPIC)?;
+        let half_topic = on_demand_topic(broker, TRANS_HALF_TOPIC)?;
+        let op_topic = on_demand_topic(broker, ROCKSDB_TRANS_OP_HALF_TOPIC)?;
         let mut op = op_properties(HalfMessageState::Finished, 0);
         for (name, value) in [
             (TRANSACTION_ID, half.unique_key().unwrap_or_default()),

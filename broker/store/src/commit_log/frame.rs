@@ -207,12 +207,15 @@ enum FrameLocation {
     At(u64),
 }
 
-/// Prepares the log before recovery: completes deletions that the file `compacted` recorded before
-/// a crash, and sets the start position of an empty log.
+/// Prepares the log before recovery, and returns the opened file `last_compacted`.
+///
+/// Entries are marked as deleted in that file before their log files are removed, so a crash can
+/// leave log files with such entries. This function removes them. An empty log gets its start
+/// position from `last_compacted`.
 pub(crate) fn prepare(log: &CommitLogSegments) -> Result<RaftCompactionPointFile, StoreError> {
     let file = RaftCompactionPointFile::open(log.dir())?;
-    let compacted = file.last_compacted;
-    let position = file.first_retained_phy_offset;
+    let last_compacted = file.last_compacted;
+    let first_retained_position = file.first_retained_phy_offset;
 
     let bases: Vec<u64> = log.all().iter().map(|s| s.base_offset).collect();
     let mut first_frames = Vec::new();
@@ -220,27 +223,34 @@ pub(crate) fn prepare(log: &CommitLogSegments) -> Result<RaftCompactionPointFile
         first_frames.extend(frame_at(log, base)?);
     }
 
-    let Some(first) = first_frames.first() else {
-        if position > 0 {
-            log.clear(position)?;
+    let Some(first_frame) = first_frames.first() else {
+        // The log has no entries. If some were deleted, it continues after them.
+        if first_retained_position > 0 {
+            log.clear(first_retained_position)?;
         }
         return Ok(file);
     };
-    if first.index > compacted.index {
+
+    if first_frame.index > last_compacted.index {
+        // The normal case: no deleted entry is left in the log.
         return Ok(file);
     }
 
-    if !first_frames.iter().any(|f| f.index == compacted.index + 1) {
-        // The process stopped while it was replacing the whole log by a later part of the leader's
-        // log.
-        log.clear(position)?;
+    // Retention deletes whole files, so it leaves a file that starts with the first retained entry.
+    // Without such a file, the process stopped while it was replacing the whole log by a later part
+    // of the leader's log, and all files are obsolete.
+    let has_retained_file = first_frames
+        .iter()
+        .any(|f| f.index == last_compacted.index + 1);
+    if !has_retained_file {
+        log.clear(first_retained_position)?;
         return Ok(file);
     }
 
-    // Retention saved `compacted` but had not deleted these files yet.
+    // Retention marked the entries of these files as deleted, but did not get to remove the files.
     for stale_frame in first_frames
         .iter()
-        .take_while(|f| f.index <= compacted.index)
+        .take_while(|f| f.index <= last_compacted.index)
     {
         log.remove_first()?;
         remove(&log.dir().join(sidecar_name(stale_frame.phy_offset)))?;
@@ -252,6 +262,7 @@ pub(crate) fn prepare(log: &CommitLogSegments) -> Result<RaftCompactionPointFile
 /// last entry is not part of the log unless another entry follows. The position of the next entry
 /// must depend only on the last entry, or the members' logs would differ.
 pub(crate) fn unpadded_end(log: &CommitLogSegments, end: u64) -> Result<u64, StoreError> {
+    // Padding fills the rest of a file, so it can only end at a file border.
     if !end.is_multiple_of(log.segment_size()) || end <= log.min_offset() {
         return Ok(end);
     }
@@ -266,7 +277,8 @@ pub(crate) fn unpadded_end(log: &CommitLogSegments, end: u64) -> Result<u64, Sto
 }
 
 impl RaftFramePositionIndex {
-    /// Opens the index of a log that ends at `end`, which must be the end of a frame.
+    /// Opens the index of a log that ends at `end`, which must be the end of a frame or of the
+    /// padding after it. Fails if the log does not start directly after the last deleted entry.
     pub(crate) fn open(
         log: Arc<CommitLogSegments>,
         file: RaftCompactionPointFile,
@@ -289,7 +301,8 @@ impl RaftFramePositionIndex {
             )));
         }
 
-        // Only the last segment's table is loaded now. It gives the last entry.
+        // Load only the last segment's table now, to find the last entry. That entry must end at
+        // `end`, unless padding follows it up to the end of the segment.
         if let Some(segment) = inner.segments.back_mut() {
             let (offsets, saved_count) = load_table(
                 &log,
@@ -330,12 +343,14 @@ impl RaftFramePositionIndex {
         (inner.last_compacted, inner.first_entry_phy_offset)
     }
 
-    /// Adds a frame that was just appended. Called under the append lock.
+    /// Adds a frame that was just appended to the table of its segment and to the recent headers.
+    /// Called under the append lock.
     pub(crate) fn push(&self, frame: RaftFrameHeader) {
         let mut inner = self.inner.lock();
         debug_assert_eq!(frame.index, inner.last_entry.index + 1);
         let id = frame.entry_id();
 
+        // The first frame of a segment starts a new table.
         let base_offset = frame.phy_offset - frame.phy_offset % self.commit_log.segment_size();
         if inner
             .segments
@@ -400,6 +415,9 @@ impl RaftFramePositionIndex {
                 let kept_count = offsets.partition_point(|o| base + u64::from(*o) < position);
                 offsets.truncate(kept_count);
                 segment.frame_count = kept_count;
+
+                // A sidecar file is only appended to. If it lists removed frames, delete it, so
+                // that the next save writes it from the start.
                 if segment.saved_frame_count > kept_count {
                     segment.saved_frame_count = 0;
                     remove(&self.sidecar(base))?;
@@ -407,6 +425,8 @@ impl RaftFramePositionIndex {
             }
         }
 
+        // The new last entry is the last frame that remains. Read its header from the log unless it
+        // is still in memory.
         inner.last_entry = match inner.segments.back() {
             None => inner.last_compacted,
             Some(segment) => {
@@ -430,8 +450,7 @@ impl RaftFramePositionIndex {
     }
 
     /// Saves that the log continues after `entry`, at `position`, and empties the index. Call it
-    /// before the log is truncated, so that readers never find an entry missing that is not marked
-    /// as compacted.
+    /// before the log is truncated, so that entries are marked as compacted before they disappear.
     pub(crate) fn start_after(&self, entry: RaftEntryId, position: u64) -> Result<(), StoreError> {
         let mut files = self.compaction_point_file.lock();
         files.save(entry, position)?;
@@ -465,6 +484,7 @@ impl RaftFramePositionIndex {
                 .map(FrameLocation::Cached));
         }
 
+        // An older entry is in the last segment that starts at or before `index`.
         let next_segment_index = inner
             .segments
             .partition_point(|s| s.first_entry.index <= index);
@@ -482,7 +502,8 @@ impl RaftFramePositionIndex {
             .map(|o| FrameLocation::At(segment.base_offset + u64::from(*o))))
     }
 
-    /// Returns the frame of an entry. `read` returns the header at a position.
+    /// Returns the header of an entry, or `None` if the entry is not in the log. `read` returns the
+    /// header at a position.
     pub(crate) fn frame(
         &self,
         index: u64,
@@ -498,7 +519,8 @@ impl RaftFramePositionIndex {
                 return Ok(Some(frame));
             }
 
-            // The table of this segment was damaged. Rebuild it from the log.
+            // The entry is not where the table says, so the table is damaged. Discard the tables,
+            // so that the second attempt rebuilds this one from the log.
             self.remove_sidecars()?;
         }
 
@@ -507,8 +529,9 @@ impl RaftFramePositionIndex {
         )))
     }
 
-    /// Returns the term of an entry. Needs no disk access if all entries of its segment have the
-    /// same term.
+    /// Returns the term of an entry, or `None` if the entry is neither in the log nor the last
+    /// compacted one. `read` returns the header at a position; it is only needed if the term
+    /// changes within the entry's segment.
     pub(crate) fn term(
         &self,
         index: u64,
@@ -523,8 +546,9 @@ impl RaftFramePositionIndex {
                 return Ok(Some(inner.last_entry.term));
             }
 
-            // Terms never decrease, so equal terms at both ends of a segment apply to all its
-            // entries.
+            // Terms never decrease. So if the entry's segment starts with the same term as the next
+            // segment (or as the log's last entry, if no segment follows), all entries in between
+            // have that term.
             let next_segment_index = inner
                 .segments
                 .partition_point(|s| s.first_entry.index <= index);
@@ -532,12 +556,12 @@ impl RaftFramePositionIndex {
                 .checked_sub(1)
                 .and_then(|i| inner.segments.get(i))
             {
-                let next = inner
+                let upper_bound = inner
                     .segments
                     .get(next_segment_index)
                     .map_or(inner.last_entry, |s| s.first_entry);
-                if next.term == segment.first_entry.term && index <= next.index {
-                    return Ok(Some(next.term));
+                if upper_bound.term == segment.first_entry.term && index <= upper_bound.index {
+                    return Ok(Some(upper_bound.term));
                 }
             }
         }
@@ -545,13 +569,17 @@ impl RaftFramePositionIndex {
         Ok(self.frame(index, read)?.map(|f| f.term))
     }
 
-    /// Records in the file `compacted` that the oldest segment is about to be deleted. Returns
-    /// false if the segment must stay because no other segment follows.
+    /// Records in the file `compacted` that the oldest segment is about to be deleted, and removes
+    /// its entries from the index. `read` returns the header at a position.
+    ///
+    /// Returns false if the segment must stay: no other segment follows, it is not the oldest file
+    /// of the log, or the log was truncated or replaced during the call.
     pub(crate) fn compact(
         &self,
         read: impl Fn(u64) -> Result<Option<RaftFrameHeader>, StoreError>,
     ) -> Result<bool, StoreError> {
-        // First entry and start position of the second segment.
+        // Returns the first entry and the start position of the second segment, provided that the
+        // first segment of the index is the oldest file of the log.
         let second_segment = || {
             let inner = self.inner.lock();
             let first = inner.segments.front()?;
@@ -560,27 +588,27 @@ impl RaftFramePositionIndex {
                 .then_some((next.first_entry, next.base_offset))
         };
 
-        let Some((next, base)) = second_segment() else {
+        let Some((first_retained, first_retained_position)) = second_segment() else {
             return Ok(false);
         };
-        let Some(term) = self.term(next.index - 1, read)? else {
+        let Some(term) = self.term(first_retained.index - 1, read)? else {
             return Ok(false);
         };
         let last_compacted_entry = RaftEntryId {
-            index: next.index - 1,
+            index: first_retained.index - 1,
             term,
         };
 
         let mut files = self.compaction_point_file.lock();
-        if second_segment() != Some((next, base)) {
+        if second_segment() != Some((first_retained, first_retained_position)) {
             // The log was truncated or replaced in the meantime.
             return Ok(false);
         }
-        files.save(last_compacted_entry, base)?;
+        files.save(last_compacted_entry, first_retained_position)?;
 
         let mut inner = self.inner.lock();
         inner.last_compacted = last_compacted_entry;
-        inner.first_entry_phy_offset = base;
+        inner.first_entry_phy_offset = first_retained_position;
         if let Some(removed) = inner.segments.pop_front() {
             remove(&self.sidecar(removed.base_offset))?;
         }
@@ -594,8 +622,9 @@ impl RaftFramePositionIndex {
         Ok(true)
     }
 
-    /// Appends the new frame offsets of the tables to their sidecar files. The files are not
-    /// synced, because they can be rebuilt from the log.
+    /// Appends the new frame offsets of the tables to their sidecar files, as four bytes each, and
+    /// then drops old tables from memory. The files are not synced, because they can be rebuilt
+    /// from the log.
     pub(crate) fn save(&self) -> Result<(), StoreError> {
         let _files = self.compaction_point_file.lock();
 
@@ -781,8 +810,12 @@ pub(crate) fn frame_at(
     Ok(RaftFrameHeader::parse(&header[..n]).filter(|f| f.phy_offset == position))
 }
 
-/// Loads the table of one segment. It uses the sidecar file as far as that is valid, and the log
-/// for the rest. Also returns how many offsets came from the file.
+/// Loads the table of the segment that starts at `base` with the entry `first_index`. Frames past
+/// `end` are left out. The offsets come from the sidecar file as far as that is valid, and from the
+/// log for the rest.
+///
+/// Returns the offsets of the frames relative to `base`, and how many of them came from the sidecar
+/// file.
 fn load_table(
     log: &CommitLogSegments,
     base: u64,
@@ -821,6 +854,7 @@ fn load_table(
             break;
         }
 
+        // The table ends at the first header that is damaged or does not belong to the next entry.
         let start = (position - buffered.start) as usize;
         let expected_index = first_index + offsets.len() as u64;
         match buffer
@@ -840,8 +874,8 @@ fn load_table(
     Ok((offsets, saved_count))
 }
 
-/// Reads the frame offsets in the sidecar file of a segment. Returns none if the file cannot be
-/// read, or if its offsets do not increase from zero.
+/// Reads the frame offsets in the sidecar file of a segment. Returns an empty list if the file
+/// cannot be read, or if its offsets do not increase from zero.
 fn read_sidecar(log: &CommitLogSegments, base: u64) -> Vec<u32> {
     let path = log.dir().join(sidecar_name(base));
     let bytes = fs::read(&path).unwrap_or_else(|error| {

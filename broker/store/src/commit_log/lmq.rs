@@ -28,7 +28,7 @@ pub(crate) const OFFSETS: &str = "INNER_MULTI_QUEUE_OFFSET";
 pub const STATE_TOPIC: &str = "rmq_sys_state";
 /// The property of a [`STATE_TOPIC`] record that lists the light queues that the record removes.
 pub(crate) const REMOVED_NAMES: &str = "REMOVED_LIGHT_QUEUES";
-/// The value that replaces a record's offset in a light queue if the record removes that queue.
+/// Stands in for a record's offset in a light queue, and means that the record removes that queue.
 pub(crate) const REMOVED: i64 = -1;
 /// Separates the names in [`NAMES`], and the offsets in [`OFFSETS`].
 pub(crate) const SEPARATOR: char = ',';
@@ -65,6 +65,7 @@ pub(crate) fn split_lite_queue(queue: &str) -> Option<(&str, &str)> {
 /// The light queues in a value of INNER_MULTI_DISPATCH, without duplicates, each with its index in
 /// the list.
 pub fn light_queues(names: &str) -> impl Iterator<Item = (usize, &str)> {
+    // A single name has no duplicates, so it needs no set.
     let mut earlier_names = names.contains(SEPARATOR).then(HashSet::new);
     names.split(SEPARATOR).enumerate().filter(move |(_, name)| {
         is_light_queue(name)
@@ -96,6 +97,7 @@ pub(crate) fn lmq_offsets(record: &StoredRecord<'_>) -> Vec<(String, i64)> {
         return Vec::new();
     }
 
+    // The two properties are parallel lists: the nth offset belongs to the nth name.
     let (Some(names), Some(offset_list)) = (record.property(NAMES), record.property(OFFSETS))
     else {
         return Vec::new();

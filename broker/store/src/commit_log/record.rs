@@ -85,7 +85,7 @@ pub(crate) enum PeekResult {
         size: usize,
     },
     /// Neither a record nor a blank record, for example zeros.
-    Nothing,
+    Invalid,
 }
 
 /// The start of a blank record that fills `rest` bytes.
@@ -99,15 +99,15 @@ pub(crate) fn blank(rest: u64) -> [u8; END_FILE_MIN_BLANK as usize] {
 /// Identifies what starts at `bytes` from their first 8 bytes.
 pub(crate) fn peek(bytes: &[u8]) -> PeekResult {
     let (Some(size), Some(magic)) = (i32_at(bytes, 0), i32_at(bytes, 4)) else {
-        return PeekResult::Nothing;
+        return PeekResult::Invalid;
     };
     let Ok(size) = usize::try_from(size) else {
-        return PeekResult::Nothing;
+        return PeekResult::Invalid;
     };
     match magic {
         MAGIC_V1 | MAGIC_V2 if size >= MIN_RECORD => PeekResult::Record { size },
         BLANK_MAGIC if size >= END_FILE_MIN_BLANK as usize => PeekResult::Blank { size },
-        _ => PeekResult::Nothing,
+        _ => PeekResult::Invalid,
     }
 }
 
@@ -120,13 +120,17 @@ struct CommitLogRecordLayout {
 }
 
 impl CommitLogRecordLayout {
-    /// Returns `None` if the lengths in the record do not match the length of `bytes`, which must
-    /// start like a record.
+    /// Computes the layout of the record in `bytes`, which must start like a record. Returns `None`
+    /// if the lengths in the record do not add up to the length of `bytes`.
     #[inline]
     fn of(bytes: &[u8]) -> Option<Self> {
         let sys_flag = i32_at(bytes, SYS_FLAG_AT)?;
         let store_timestamp_pos = store_time_at(sys_flag);
         let store_host_len = if sys_flag & STORE_HOST_V6 != 0 { 20 } else { 8 };
+
+        // The store timestamp (8 bytes) is followed by the store host, `reconsumeTimes` (4) and
+        // `preparedTransactionOffset` (8). Then come body, topic and properties, each preceded by
+        // its length.
         let body_len_at = store_timestamp_pos + 8 + store_host_len + 12;
         let body_len = usize::try_from(i32_at(bytes, body_len_at)?).ok()?;
         let body_at = body_len_at + 4;
@@ -190,8 +194,9 @@ pub(crate) struct StoredRecord<'a> {
 }
 
 impl<'a> StoredRecord<'a> {
-    /// Parses a record. Returns `None` if the magic or a length is wrong, or the body's CRC if
-    /// `check_crc` is set. `bytes` may be longer than the record.
+    /// Parses the record at the start of `bytes`, which may be longer than the record. Returns
+    /// `None` if the magic or a length is wrong or the topic is not UTF-8. With `check_crc`, a
+    /// wrong CRC of the body gives `None`, too.
     pub(crate) fn parse(bytes: &'a [u8], check_crc: bool) -> Option<Self> {
         let PeekResult::Record { size } = peek(bytes) else {
             return None;
@@ -246,7 +251,7 @@ impl<'a> StoredRecord<'a> {
     pub(crate) fn tags_code(&self, delay_levels_ms: &[i64]) -> i64 {
         let tags_hash = self
             .property("TAGS")
-            .map_or(0, |tags_hash| i64::from(java_hash(0, &tags_hash)));
+            .map_or(0, |tags| i64::from(java_hash(0, &tags)));
 
         if self.topic != SCHEDULE_TOPIC {
             return tags_hash;
@@ -258,6 +263,7 @@ impl<'a> StoredRecord<'a> {
             return tags_hash;
         }
 
+        // Levels start at 1. A level above the highest configured one gets the highest one's delay.
         let index = usize::try_from(level - 1)
             .unwrap_or(usize::MAX)
             .min(delay_levels_ms.len().saturating_sub(1));
@@ -269,8 +275,9 @@ impl<'a> StoredRecord<'a> {
     }
 }
 
-/// Returns a property. As in upstream's parser, entries without a separator or with an empty value
-/// are ignored.
+/// Returns the value of a property. Each entry of `properties` is a name, the byte 1, a value and
+/// the byte 2. As in upstream's parser, entries without a separator or with an empty value are
+/// ignored.
 pub(crate) fn property<'a>(properties: &'a [u8], name: &str) -> Option<Cow<'a, str>> {
     properties.split(|b| *b == 2).find_map(|entry| {
         let value = entry.strip_prefix(name.as_bytes())?.strip_prefix(&[1])?;

@@ -105,8 +105,8 @@ impl CommitLogTailCache {
         }
     }
 
-    /// Removes everything from `position` on. The log continues there. Chunks that readers hold do
-    /// not change.
+    /// Removes everything from `position` on, and returns the writer that continues the log there.
+    /// Chunks that readers hold do not change.
     pub(crate) fn truncate(&self, position: u64) -> TailCacheWriter {
         let mut chunks = self.chunks.write();
         while chunks
@@ -116,6 +116,7 @@ impl CommitLogTailCache {
             chunks.pop_back();
         }
 
+        // If no byte before `position` remains in the ring, start with an empty ring.
         let last_chunk = chunks
             .pop_back()
             .filter(|chunk| chunk.first_valid_offset < position);

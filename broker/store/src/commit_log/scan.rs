@@ -9,8 +9,10 @@ use crate::error::StoreError;
 /// Read size of the scan. Longer records enlarge the buffer.
 const SCAN_BUFFER: usize = 4 << 20;
 
-/// Calls `visit` for each valid record that starts in `from..to`, and returns the end of the last
-/// one. Damaged parts are skipped if the log is known to continue after them.
+/// Calls `visit` with the position, the fields and the bytes of each valid record that starts in
+/// `from..to`. Returns the position at which the scan stopped: the end of the valid data, or the
+/// first record border at or past `to`. Missing files are skipped, and so are damaged parts if the
+/// log is known to continue after them.
 ///
 /// In a Raft log, only records in complete frames are visited, and the frames must have consecutive
 /// indices. `from` may be inside a frame that is known to be complete.
@@ -27,7 +29,7 @@ pub(crate) fn scan(
         base_offset: from,
         filled_len: 0,
     };
-    // The range of the frame that contains `position`.
+    // The range of the frame whose header was read last. It stays empty in a log without frames.
     let mut frame_range = 0..0;
     let mut previous_frame: Option<RaftFrameHeader> = None;
 
@@ -47,12 +49,17 @@ pub(crate) fn scan(
             let Some(frame) = window.frame(position, remaining)? else {
                 break;
             };
-            if previous_frame.is_some_and(|b| frame.index != b.index + 1 || frame.term < b.term) {
+            let is_out_of_sequence = previous_frame.is_some_and(|previous| {
+                frame.index != previous.index + 1 || frame.term < previous.term
+            });
+            if is_out_of_sequence {
                 break;
             }
 
             previous_frame = Some(frame);
             frame_range = position..frame.end();
+
+            // Step into a frame of records, and over a frame of any other kind.
             position = if frame.kind == RaftFrameHeader::RECORDS {
                 position + FRAME_HEADER as u64
             } else {
@@ -61,6 +68,8 @@ pub(crate) fn scan(
             continue;
         }
 
+        // The length of the record or padding at `position`, or `None` if the data there is
+        // invalid.
         let valid_len = match record::peek(head) {
             PeekResult::Blank { size } if size == remaining => Some(size),
             PeekResult::Record { size } if size <= remaining => {
@@ -85,7 +94,8 @@ pub(crate) fn scan(
         }
     }
 
-    // In a Raft log, the result is never between the records of one frame.
+    // If the scan stopped early in the middle of a frame, the valid data ends before that frame,
+    // because a frame is valid only as a whole.
     let is_inside_frame =
         frame_range.start < position && position < frame_range.end && position < to;
     Ok(if is_inside_frame {
@@ -95,7 +105,8 @@ pub(crate) fn scan(
     })
 }
 
-/// Whether the log may have ended at or before `position`, and has only zeros there.
+/// Whether the log seems to end at `position`: only zeros follow, and the log is not known to reach
+/// that far. The record that ends there may then be torn.
 ///
 /// A record's CRC covers only its body. So a record looks valid even if its last sector was lost in
 /// a power cut, or if a slave stopped before it had received the last bytes.
@@ -106,8 +117,9 @@ fn is_followed_by_nothing(log: &CommitLogSegments, position: u64) -> Result<bool
     Ok(position > log.known_min_end() && head.iter().all(|byte| *byte == 0))
 }
 
-/// Finds the next valid record after the invalid data at `position`, if the log is known to
-/// continue.
+/// Returns the position of the next valid record or padding after the invalid data at `position`.
+/// Searches only as far as the log is known to reach, and returns `None` if there is none; the
+/// invalid data is then the end of the log.
 fn next_after_corruption(
     log: &CommitLogSegments,
     position: u64,
@@ -126,16 +138,19 @@ fn next_after_corruption(
             .read(from, &mut buffer)
             .map_err(|e| StoreError::io("read", &segment.path, e))?;
 
+        // A record can start at any byte. Look for a plausible size and magic first, and only then
+        // verify the whole record.
         let heads = buffer[..n].windows(END_FILE_MIN_BLANK as usize);
         for (i, head) in heads.enumerate() {
             let candidate = from + i as u64;
-            if record::peek(head) != PeekResult::Nothing && is_valid_scan_start(log, candidate)? {
+            if record::peek(head) != PeekResult::Invalid && is_valid_scan_start(log, candidate)? {
                 tracing::error!(path = %segment.path.display(), from = position, to = candidate, "a part of the commit log is damaged, skipping its messages");
                 return Ok(Some(candidate));
             }
         }
 
-        // A record may start at the end of this part, so the next part overlaps it.
+        // Continue in the next segment, or with the rest of this one. In the latter case the reads
+        // overlap, because a record's size and magic may straddle the end of the buffer.
         from = match from + n as u64 {
             end if end >= segment.end() => segment.end(),
             end => end - (END_FILE_MIN_BLANK - 1),
@@ -154,12 +169,16 @@ struct CommitLogScanBuffer<'a> {
 
 impl CommitLogScanBuffer<'_> {
     /// Returns the frame at `position` if it is complete and its body has the right CRC.
-    fn frame(&mut self, position: u64, rest: usize) -> Result<Option<RaftFrameHeader>, StoreError> {
+    fn frame(
+        &mut self,
+        position: u64,
+        remaining_in_segment: usize,
+    ) -> Result<Option<RaftFrameHeader>, StoreError> {
         let header = self
             .get(position, FRAME_HEADER)?
             .and_then(RaftFrameHeader::parse);
-        let Some(frame) =
-            header.filter(|f| f.phy_offset == position && f.frame_len as usize <= rest)
+        let Some(frame) = header
+            .filter(|f| f.phy_offset == position && f.frame_len as usize <= remaining_in_segment)
         else {
             return Ok(None);
         };
@@ -226,6 +245,7 @@ pub(crate) fn is_valid_scan_start(
     let mut buffer = vec![0; 8];
     let n = log.read(position, &mut buffer).map_err(read_error)?;
 
+    // Read a frame or a record completely, to verify its checksum.
     if begins_frame(&buffer[..n]) {
         let Some(frame) = frame_at(log, position)?.filter(|f| u64::from(f.frame_len) <= remaining)
         else {

@@ -18,10 +18,10 @@ use crate::commit_log::record::blank;
 use crate::error::{ReadErrorLogger, StoreError};
 use crate::fs::disk::{Disk, read_full_at, write_all_at, zero_from};
 
-/// The page cache stores a file in pages of this size, or in larger ones of up to
-/// [`LARGEST_PIECE`], aligned to their size. A page can only be evicted as a whole.
+/// The page cache stores a file in pages of this size, or in larger ones of up to [`LARGEST_PAGE`]
+/// bytes. Each page is aligned to its size, and can only be evicted as a whole.
 const PAGE: u64 = 4096;
-const LARGEST_PIECE: u64 = 2 << 20;
+const LARGEST_PAGE: u64 = 2 << 20;
 
 /// The maximum number of consecutive missing files. A larger gap is more likely caused by a file
 /// with a wrong name.
@@ -85,14 +85,15 @@ pub(crate) fn numbered_files(dir: &Path) -> io::Result<Vec<u64>> {
     Ok(bases)
 }
 
-/// Finds the file size that a log was created with, from each file's start position and length. It
-/// is the most frequent length, and start positions are multiples of it.
+/// Infers the file size that a log was created with from the start position and length of each
+/// file. Returns the most frequent length, or `None` if no file has any content.
 pub(crate) fn common_size(files: &[(u64, u64)]) -> Option<u64> {
     let lengths = files.iter().map(|(_, length)| *length);
     lengths.filter(|length| *length > 0).max_by_key(|size| {
         let aligned_count = files.iter().filter(|(base, _)| base % size == 0).count();
         let equal_count = files.iter().filter(|(_, length)| length == size).count();
-        // If the lengths are equally frequent, prefer a round number.
+        // Among equally frequent lengths, prefer a round number, then the one that divides the most
+        // start positions, then the larger one.
         (equal_count, size.is_multiple_of(1024), aligned_count, *size)
     })
 }
@@ -115,8 +116,9 @@ pub(crate) struct CommitLogSegments {
 }
 
 impl CommitLogSegments {
-    /// Opens existing files. They determine the file size, even if the configuration differs. A
-    /// last file that is too short gets its full length.
+    /// Opens the files of the log in `dir`. Existing files determine the file size, even if
+    /// `configured_size` differs. A last file that is too short gets its full length, and missing
+    /// files in the middle get placeholders.
     pub(crate) fn open(
         dir: PathBuf,
         configured_size: u64,
@@ -188,13 +190,14 @@ impl CommitLogSegments {
         self.known_end_offset.load(Ordering::Acquire)
     }
 
-    pub(crate) fn set_known_min_end(&self, position: u64) {
+    pub(crate) fn set_known_end_offset(&self, position: u64) {
         self.known_end_offset.store(position, Ordering::Release);
     }
 
-    /// Reports missing or truncated files before recovery. A member of a dledger group must not
-    /// start in that case, because it would claim to have entries that it has lost. Any other
-    /// broker skips the lost messages.
+    /// Checks for missing or truncated files before recovery. If this broker is a member of a
+    /// dledger group (`is_member`), such a file is an error, because the member would claim to have
+    /// entries that it has lost. Any other broker logs the loss and restores the file's length, so
+    /// that readers skip the lost messages.
     pub(crate) fn check_complete(&self, is_member: bool) -> Result<(), StoreError> {
         for segment in self.all() {
             let io = |e| StoreError::io("extend", &segment.path, e);
@@ -339,24 +342,25 @@ impl CommitLogSegments {
     /// only written again, a sync succeeds, but the page reads as zeros after the next restart of
     /// the machine (seen with Linux 6.18). A new page does not have this problem.
     ///
-    /// Dirty pages are synced first, so that no data is lost. Between removing and rewriting a
-    /// page, readers may see the content that is on disk.
+    /// Dirty pages are synced first, so that removing them loses no data. Between removing and
+    /// rewriting a page, readers may see the content that is on disk.
     pub(crate) fn rewrite(&self, segment: &CommitLogSegment, from: u64, to: u64) -> io::Result<()> {
         self.disk.sync_data(&segment.file)?;
 
         let end = to - segment.base_offset;
         let mut file_offset = (from - segment.base_offset) / PAGE * PAGE;
-        let mut buffer = vec![0; LARGEST_PIECE as usize];
+        let mut buffer = vec![0; LARGEST_PAGE as usize];
+
+        // Work in aligned pieces of the largest page size, so that each removal covers whole pages.
         while file_offset < end {
-            let piece_start = file_offset / LARGEST_PIECE * LARGEST_PIECE;
-            let piece =
-                &mut buffer[..(end.min(piece_start + LARGEST_PIECE) - file_offset) as usize];
+            let piece_start = file_offset / LARGEST_PAGE * LARGEST_PAGE;
+            let piece = &mut buffer[..(end.min(piece_start + LARGEST_PAGE) - file_offset) as usize];
             if read_full_at(&segment.file, piece, file_offset)? < piece.len() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
 
             self.disk
-                .drop_page_cache(&segment.file, piece_start, LARGEST_PIECE);
+                .drop_page_cache(&segment.file, piece_start, LARGEST_PAGE);
             write_all_at(&*self.disk, &segment.file, piece, file_offset)?;
             file_offset += piece.len() as u64;
         }
@@ -410,9 +414,9 @@ impl CommitLogSegments {
         Ok(())
     }
 
-    /// Truncates the log at `position`: fills the rest of the file with zeros and deletes later
-    /// files. Otherwise old records could become valid again when a scan after a crash reads past
-    /// the new end.
+    /// Truncates the log at `position`: deletes later files, and fills the rest of the file with
+    /// zeros. Without the zeros, old records could become valid again when a scan after a crash
+    /// reads past the new end.
     pub(crate) fn truncate(&self, position: u64) -> Result<(), StoreError> {
         // Prevents another thread from creating a new segment after one that is deleted here.
         let _creating = self.create_lock.lock();
@@ -500,6 +504,7 @@ fn open_segments(
             continue;
         }
 
+        // Fill the gap since the previous file with placeholders, unless it is implausibly large.
         if let Some(last) = segments.last()
             && (base_offset - last.end()) / size > MAX_MISSING
         {
@@ -526,7 +531,8 @@ fn open_segments(
         if length > size {
             tracing::warn!(path = %path.display(), length, size, "a commit log file is longer than the others, ignoring the rest of it");
         }
-        // A truncated file in the middle is handled by `check_complete`.
+        // A crash can leave the last file short, so extend it. A short file in the middle has lost
+        // data, and is left for `check_complete` to report.
         if length < size && is_last {
             file.set_len(size)
                 .map_err(|e| StoreError::io("extend", &path, e))?;

@@ -47,6 +47,8 @@ impl OpenFileCache {
 pub(super) struct QueueFlushState {
     /// If true, any file may contain data that an earlier process wrote and did not sync.
     pub(super) must_sync_all_files: bool,
+    /// The files that were written since the last sync, each as the queue's
+    /// [`instance_id`](ConsumeQueue::instance_id), the file's start position and its path.
     pub(super) unsynced_files: HashSet<(u64, u64, PathBuf)>,
     /// Queues whose written units are still in memory.
     pub(super) queues_with_cached_units: Vec<Arc<ConsumeQueue>>,
@@ -54,8 +56,10 @@ pub(super) struct QueueFlushState {
 }
 
 impl QueueFlushState {
-    /// Removes the written units from memory whose records start before `ring_oldest`.
+    /// Drops the written units from memory whose records have left the ring, which starts at
+    /// `ring_oldest`. Queues without cached units are then no longer tracked.
     fn evict_written_units(&mut self, ring_oldest: u64) {
+        // A queue is added to the list each time it is written, so remove the duplicates.
         if self.queues_with_cached_units.len() > 1 {
             self.queues_with_cached_units
                 .sort_unstable_by_key(|q| q.instance_id);
@@ -85,7 +89,8 @@ impl QueueFlushState {
 }
 
 impl ConsumeQueueStore {
-    /// Returns the queue's file that starts at `base`, from the cache if it is open.
+    /// Returns the queue's file that starts at `base`, from the cache if it is open. With `create`,
+    /// a missing or short file is created or extended to the full file size.
     pub(super) fn file(
         &self,
         queue: &ConsumeQueue,
@@ -138,7 +143,7 @@ impl ConsumeQueueStore {
         self.open_files.lock().files_by_queue_and_position.clear();
     }
 
-    pub(super) fn unit_on_file(
+    pub(super) fn read_unit_from_file(
         &self,
         queue: &ConsumeQueue,
         offset: i64,
@@ -169,33 +174,38 @@ impl ConsumeQueueStore {
         offset + per_file - offset % per_file
     }
 
-    /// Writes units to their files, and removes written units from memory when their records have
-    /// left the ring. Called by the background thread.
+    /// Writes the new units of all queues to their files, without a sync. Also drops written units
+    /// from memory if their records have left the ring, which starts at `ring_oldest`. Called by
+    /// the background thread.
     pub(crate) fn write_dirty(&self, ring_oldest: u64) -> Result<(), StoreError> {
-        let mut work = self.flush_state.lock();
+        let mut flush_state = self.flush_state.lock();
 
         let dirty_queues = std::mem::take(&mut *self.dirty_queues.lock());
         let mut remaining = dirty_queues.into_iter();
         let mut failure = None;
         for queue in remaining.by_ref() {
+            // Clear the flag before writing, so that a unit that arrives meanwhile marks the queue
+            // as dirty again. After a failure, mark it here, unless such a unit has done so.
             queue.has_unwritten_units.store(false, Ordering::Release);
-            if let Err(e) = self.write_queue(&mut work, &queue) {
+            if let Err(e) = self.write_queue(&mut flush_state, &queue) {
                 if !queue.has_unwritten_units.swap(true, Ordering::AcqRel) {
                     self.dirty_queues.lock().push(queue.clone());
                 }
                 failure = Some(StoreError::io("write", &queue.dir, e));
                 break;
             }
-            work.queues_with_cached_units.push(queue);
+            flush_state.queues_with_cached_units.push(queue);
         }
         // After a failure, the queues that were not reached stay dirty.
         self.dirty_queues.lock().extend(remaining);
 
-        work.evict_written_units(ring_oldest);
+        flush_state.evict_written_units(ring_oldest);
         if let Some(error) = failure {
             return Err(error);
         }
 
+        // Light queues share one journal. Read their count before writing it, so that only units
+        // that were really written are subtracted.
         let light_unit_count = self.unwritten_light_units.load(Ordering::Acquire);
         self.light_queue_index.write()?;
         self.unwritten_light_units
@@ -208,7 +218,7 @@ impl ConsumeQueueStore {
     /// Writes the unwritten units of one queue to its files, without a sync.
     pub(super) fn write_queue(
         &self,
-        work: &mut QueueFlushState,
+        flush_state: &mut QueueFlushState,
         queue: &ConsumeQueue,
     ) -> io::Result<()> {
         if queue.is_deleted() {
@@ -216,7 +226,9 @@ impl ConsumeQueueStore {
         }
 
         loop {
-            // Copy the units of one file under the lock, and write them without it.
+            // Encode the unwritten units that belong to one file under the queue's lock, and write
+            // them without it. `position` and `base` are the byte positions in the queue of the
+            // first such unit and of its file.
             let (position, base) = {
                 let inner = queue.inner.lock();
                 let end = inner.cached_tail_start_offset + inner.cached_tail_units.len() as i64;
@@ -228,27 +240,37 @@ impl ConsumeQueueStore {
                 let base = position - position % self.file_size;
                 let end_in_file = end.min(((base + self.file_size) / UNIT as u64) as i64);
 
-                work.encode_buffer.clear();
+                flush_state.encode_buffer.clear();
                 let from =
                     (inner.written_until_queue_offset - inner.cached_tail_start_offset) as usize;
                 let to = (end_in_file - inner.cached_tail_start_offset) as usize;
                 for unit in inner.cached_tail_units.range(from..to) {
-                    work.encode_buffer.extend_from_slice(&unit.encode());
+                    flush_state.encode_buffer.extend_from_slice(&unit.encode());
                 }
                 (position, base)
             };
 
             let file = self.file(queue, base, true)?;
             let is_new_file = !queue.inner.lock().file_start_positions.contains(&base);
+
+            // If the queue starts in the middle of a new file, fillers precede its first unit.
             if is_new_file && position > base {
                 let fillers = CqUnit::FILLER
                     .encode()
                     .repeat(((position - base) / UNIT as u64) as usize);
                 write_all_at(&*self.disk, &file, &fillers, 0)?;
             }
-            write_all_at(&*self.disk, &file, &work.encode_buffer, position - base)?;
-            work.unsynced_files
-                .insert((queue.instance_id, base, queue.dir.join(file_name(base))));
+            write_all_at(
+                &*self.disk,
+                &file,
+                &flush_state.encode_buffer,
+                position - base,
+            )?;
+            flush_state.unsynced_files.insert((
+                queue.instance_id,
+                base,
+                queue.dir.join(file_name(base)),
+            ));
 
             let mut inner = queue.inner.lock();
             if is_new_file {
@@ -256,7 +278,7 @@ impl ConsumeQueueStore {
                 inner.file_start_positions.push(base);
             }
 
-            let unit_count = work.encode_buffer.len() / UNIT;
+            let unit_count = flush_state.encode_buffer.len() / UNIT;
             inner.written_until_queue_offset += unit_count as i64;
             self.unwritten_units
                 .fetch_sub(unit_count, Ordering::Relaxed);
@@ -298,12 +320,16 @@ impl ConsumeQueueStore {
         self.light_queue_index.sync()?;
 
         let (mut unsynced, must_sync_all) = {
-            let mut work = self.flush_state.lock();
-            let must_sync_all = std::mem::take(&mut work.must_sync_all_files);
-            (std::mem::take(&mut work.unsynced_files), must_sync_all)
+            let mut flush_state = self.flush_state.lock();
+            let must_sync_all = std::mem::take(&mut flush_state.must_sync_all_files);
+            (
+                std::mem::take(&mut flush_state.unsynced_files),
+                must_sync_all,
+            )
         };
 
-        // Sync the whole file system if that is faster and the system supports it.
+        // With many files, syncing the whole file system is faster. `None` means that each file
+        // must be synced instead, because there are only a few or the system has no `syncfs`.
         let syncfs_result = if unsynced.len() < SYNCFS_THRESHOLD && !must_sync_all {
             None
         } else {
@@ -319,13 +345,15 @@ impl ConsumeQueueStore {
 
         // After a failure, the next sync must cover the same files.
         if result.is_err() {
-            let mut work = self.flush_state.lock();
-            work.unsynced_files.extend(unsynced);
-            work.must_sync_all_files |= must_sync_all;
+            let mut flush_state = self.flush_state.lock();
+            flush_state.unsynced_files.extend(unsynced);
+            flush_state.must_sync_all_files |= must_sync_all;
         }
         result
     }
 
+    /// Syncs the files in `unsynced` one by one, skipping those that have been deleted. With
+    /// `must_sync_all`, first adds the files of all queues to the set.
     pub(super) fn sync_each(
         &self,
         unsynced: &mut HashSet<(u64, u64, PathBuf)>,
@@ -365,8 +393,8 @@ impl ConsumeQueueStore {
         while position < end {
             let base = position - position % self.file_size;
             let len = (end.min(base + self.file_size) - position) as usize;
-            // Retry here: the units are gone from memory, so the truncation would never be
-            // repeated.
+            // Wait out a shortage of descriptors instead of failing. The caller has already removed
+            // the units from memory, so it would never repeat the truncation.
             match retry_on_shortage(|| self.file(queue, base, false)) {
                 Ok(file) => write_all_at(&*self.disk, &file, &vec![0; len], position - base)
                     .map_err(|e| StoreError::io("cut", &queue.dir, e))?,
@@ -383,7 +411,7 @@ impl ConsumeQueueStore {
     /// duplicates, and stay below the minimum offset.
     pub(crate) fn rewind_to(&self, position: u64) -> Result<(), StoreError> {
         for queue in self.load_all()? {
-            self.correct_min(&queue, position)?;
+            self.correct_min_offset(&queue, position)?;
             self.truncate_queue(&queue, queue.min_offset())?;
         }
         Ok(())
@@ -395,7 +423,7 @@ impl ConsumeQueueStore {
         queue: &ConsumeQueue,
         offset: i64,
     ) -> Result<(), StoreError> {
-        let _work = self.flush_state.lock();
+        let _flush_state = self.flush_state.lock();
 
         let written_until = {
             let mut inner = queue.inner.lock();
@@ -406,6 +434,9 @@ impl ConsumeQueueStore {
 
             let kept_count = usize::try_from(offset - inner.cached_tail_start_offset).unwrap_or(0);
             inner.cached_tail_units.truncate(kept_count);
+
+            // Correct the store's count of unwritten units: subtract this queue's share before the
+            // truncation, and add its share afterwards.
             let unwritten_count = |written: i64, max: i64| (max - written).max(0) as usize;
             self.unwritten_units.fetch_sub(
                 unwritten_count(inner.written_until_queue_offset, max),
@@ -421,12 +452,13 @@ impl ConsumeQueueStore {
 
             queue.max_offset.store(offset, Ordering::Release);
             queue.next_append_offset.store(offset, Ordering::Relaxed);
-            // Needed if a topic was created again and a late record of the deleted topic came
-            // first.
+            // The minimum offset can be past `offset` if a topic was created again, and a late
+            // record of the deleted topic entered the queue first.
             queue.min_offset.fetch_min(offset, Ordering::AcqRel);
             previously_written_until
         };
 
+        // Removed units that had already been written must be erased from the files, too.
         if offset < written_until {
             self.zero_units(queue, offset, written_until)
         } else {
@@ -434,10 +466,11 @@ impl ConsumeQueueStore {
         }
     }
 
-    /// Truncates every queue at the first unit that points to `position` or past it. Returns the
-    /// start of the last record that is still in a queue.
+    /// Truncates every queue at the first unit whose record ends past `position` of the log.
+    /// Returns the start of the last record that remains in a queue with files, or `None` if these
+    /// queues are all empty.
     pub(crate) fn truncate_to(&self, position: u64) -> Result<Option<u64>, StoreError> {
-        let log_end = self
+        let obsolete_from = self
             .truncate_units_from_phy_offset
             .load(Ordering::Acquire)
             .min(position);
@@ -448,8 +481,10 @@ impl ConsumeQueueStore {
         for queue in self.load_all()? {
             let first = queue.min_offset();
             let max = queue.max_offset();
+
+            // Find the first unit to remove. A filler is judged by the next real unit.
             let end = partition(first, max, |i| {
-                let record = self.record_from(&queue, i);
+                let record = self.first_real_unit_from(&queue, i);
                 record.map(|record| record.is_none_or(|(_, u)| u.end() <= position))
             })
             .map_err(|e| StoreError::io("read", &queue.dir, e))?;
@@ -462,23 +497,25 @@ impl ConsumeQueueStore {
             }
         }
 
-        self.set_obsolete_from(log_end);
+        self.set_obsolete_from(obsolete_from);
         Ok(last_record_position)
     }
 
-    /// Raises the minimum offsets after log files were deleted, and deletes queue files that are
-    /// entirely below them. The last file of a queue always stays.
+    /// Raises the minimum offsets after log files were deleted, so that the log now starts at
+    /// `log_min`. Then deletes the queue files that are entirely below their queue's minimum
+    /// offset. The last file of a queue always stays.
     pub(crate) fn expire(&self, log_min: u64) -> Result<(), StoreError> {
         for queue in self.load_all()? {
-            if let Err(error) = self.correct_min(&queue, log_min) {
+            if let Err(error) = self.correct_min_offset(&queue, log_min) {
                 let error = crate::error::error_chain(&error);
                 tracing::warn!(error, "a consume queue keeps its expired units for now");
                 continue;
             }
 
-            let _work = self.flush_state.lock();
+            let _flush_state = self.flush_state.lock();
             let min_position = queue.min_offset.load(Ordering::Acquire) as u64 * UNIT as u64;
             loop {
+                // Take the oldest file off the list if it has expired and another file follows.
                 let base = {
                     let mut inner = queue.inner.lock();
                     match inner.file_start_positions[..] {

@@ -107,7 +107,8 @@ impl LightQueueRow {
 
 impl LightQueueStateTable {
     /// Applies `change` to the head of a queue, and updates the queue's handle and the counts to
-    /// match.
+    /// match. A queue exists while its maximum offset is above 0. Its row is kept while it exists
+    /// or has a handle.
     fn update(&mut self, queue: &str, change: impl FnOnce(&mut LightQueueState)) {
         let row = self.queues_by_name.get_or_default(queue);
         let existed = row.state.max_offset > 0;
@@ -125,6 +126,7 @@ impl LightQueueStateTable {
             self.queues_by_name.remove(queue);
         }
 
+        // The queue was created or removed. A parent topic is listed only while it has queues.
         if exists != existed {
             let parent = split(queue).0;
             let step = if exists { 1 } else { -1 };
@@ -164,14 +166,16 @@ impl LightQueueStateTable {
             return;
         };
 
-        // Two references are ours and the row's. Any further one belongs to a user.
+        // This function and the row each hold one reference. Any further one belongs to a user.
         if Arc::strong_count(&handle) > 2 {
             return self.handles_oldest_first.push_back(handle);
         }
 
-        // The last user may have changed the handle just before it dropped it.
+        // The last user may have changed the handle just before dropping it. The fence makes that
+        // change visible here.
         std::sync::atomic::fence(Ordering::Acquire);
-        // After a removal that was not finished, consumers still have the old offsets.
+        // Only the handle knows the offsets that are assigned but not visible yet, so keep it while
+        // there are any. Consumers still have such offsets after a removal that was not finished.
         if handle.end_offset() > handle.max_offset() {
             return self.handles_oldest_first.push_back(handle);
         }
@@ -186,8 +190,8 @@ impl LightQueueStateTable {
 }
 
 impl LightQueueState {
-    /// Adds a unit that is at this position of the journal. The new values do not depend on the old
-    /// ones, so entries can be replayed on a table that already contains them.
+    /// Updates this head for a new unit that is at `position` of the journal. The new values do not
+    /// depend on the old ones, so entries can be replayed on a table that already contains them.
     fn link(&mut self, position: u64, log_point: CommitLogPoint, unit: &LightQueueUnit) {
         if unit.is_first_in_queue {
             self.min_offset = unit.queue_offset;
@@ -277,8 +281,8 @@ impl LightQueueIndex {
         (page, next)
     }
 
-    /// Whether the queue has units, and none that is older than this position of the log.
-    pub(crate) fn began_from(&self, queue: &str, position: u64) -> bool {
+    /// Whether the queue has units, and all their records are at or after `position` of the log.
+    pub(crate) fn starts_at_or_after(&self, queue: &str, position: u64) -> bool {
         let heads = self.queue_states.lock();
         let head = heads.queues_by_name.get(queue).map(|row| &row.state);
         head.is_some_and(|head| !head.is_empty() && head.min_phy_offset >= position)
@@ -322,8 +326,9 @@ impl LightQueueIndex {
         }
     }
 
-    /// Adds a record's unit, or removes the queue if `offset` is [`REMOVED`]. Records must come in
-    /// the order of the log, and only once.
+    /// Adds a record's unit to a queue at `offset`, or removes the queue if `offset` is
+    /// [`REMOVED`]. Any other offset that is out of range is ignored. Records must come in the
+    /// order of the log, and only once.
     pub(crate) fn push(&self, queue_name: &str, offset: i64, unit: CqUnit, timestamp: i64) {
         let log_point = CommitLogPoint::at(unit.phy_offset as u64);
         let mut heads = self.queue_states.lock();
@@ -337,9 +342,12 @@ impl LightQueueIndex {
                 return;
             }
 
+            // A small gap before `offset` is filled below. If the offset goes back, the queue was
+            // deleted and starts again. If it jumps further ahead, this log lacks the earlier
+            // records. In both cases, restart the queue at `offset`.
             let max_gap = if head.is_empty() { 0 } else { MAX_FILLER_GAP };
-            if !(0..=max_gap).contains(&(offset - head.max_offset)) {
-                // The queue was deleted and starts again, or this log lacks its earlier records.
+            let continues_queue = (0..=max_gap).contains(&(offset - head.max_offset));
+            if !continues_queue {
                 self.replace(
                     log_point,
                     queue_name,
@@ -348,18 +356,23 @@ impl LightQueueIndex {
                 );
             }
 
-            for next in head.max_offset..=offset {
-                let next_unit = if next < offset { CqUnit::FILLER } else { unit };
+            // Append a filler for each offset of the gap, and then the unit itself.
+            for next_offset in head.max_offset..=offset {
+                let next_unit = if next_offset < offset {
+                    CqUnit::FILLER
+                } else {
+                    unit
+                };
                 let entry = JournalEntry {
                     commit_log_point: log_point,
                     queue_name,
                     payload: JournalPayload::Unit(LightQueueUnit {
-                        queue_offset: next,
+                        queue_offset: next_offset,
                         record_size: next_unit.size,
                         tags_code: next_unit.tags_code,
                         store_timestamp: timestamp,
                         is_first_in_queue: head.is_empty(),
-                        links: head.links(levels(next)),
+                        links: head.links(levels(next_offset)),
                     }),
                 };
                 let position = self.journal.append(&entry);
@@ -395,6 +408,8 @@ impl LightQueueIndex {
     pub(crate) fn restart(&self, queue: &str, end: i64, now: i64) {
         let mut heads = self.queue_states.lock();
         if let Some(row) = heads.queues_by_name.get_mut(queue) {
+            // Units that are waiting to become visible refer to the handle. If there are any,
+            // detach the handle and mark it as deleted, so that they are discarded.
             if let Some(busy_handle) = row.handle.take_if(|h| h.end_offset() > h.max_offset()) {
                 busy_handle.deleted.store(true, Ordering::Release);
             } else if let Some(handle) = &row.handle {
@@ -483,6 +498,9 @@ impl LightQueueIndex {
         self.read_units(read, queue, offset, count, out)
     }
 
+    /// Appends up to `count` units from `offset` on to `out`, but at most [`MAX_UNITS_PER_READ`].
+    /// `read` reads the journal at a position. Appends nothing if the queue does not have that
+    /// offset, or if an error occurs.
     fn read_units(
         &self,
         read: impl Fn(u64, &mut [u8]) -> io::Result<usize>,
@@ -505,13 +523,14 @@ impl LightQueueIndex {
         };
         let end = max.min(offset.saturating_add(count.min(MAX_UNITS_PER_READ) as i64));
 
-        // The links point backwards, so read from the last unit to the first and then reverse them.
-        let start = out.len();
+        // The links point backwards, so read the units from the last to the first, and then reverse
+        // them. The first search starts at the head, and each further one at the unit just found.
+        let previous_len = out.len();
         let mut from = max;
         for target in (offset..end).rev() {
             let (log_point, unit) =
                 seek(&read, queue, (from, &links), target).inspect_err(|_| {
-                    out.truncate(start);
+                    out.truncate(previous_len);
                 })?;
             let cq_unit = CqUnit {
                 phy_offset: log_point.position() as i64,
@@ -526,12 +545,16 @@ impl LightQueueIndex {
             (from, links) = (target, unit.links);
         }
 
-        out[start..].reverse();
+        out[previous_len..].reverse();
         Ok(())
     }
 }
 
-/// Finds the unit with the offset `target`, starting at a later offset and its links.
+/// Finds the unit of `queue` with the offset `target`, by following the skip list backwards from
+/// the later offset `from` and its `links`. `read` reads the journal at a position.
+///
+/// Returns the point of the unit's record in the log, and the unit. Fails with `InvalidData` if a
+/// link does not lead to the expected unit.
 fn seek(
     read: &impl Fn(u64, &mut [u8]) -> io::Result<usize>,
     queue: &str,

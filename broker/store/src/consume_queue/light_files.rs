@@ -53,11 +53,13 @@ impl ConsumeQueueStore {
         Ok(())
     }
 
+    /// Pushes the units `min..max` of the light queue `name` to a new queue with files of its own.
+    /// The caller must write and sync the last of them.
     fn export(&self, name: &str, min: i64, max: i64) -> Result<(), StoreError> {
         let queue = Arc::new(self.new_queue(name, 0));
         if min == max && max > 0 {
-            // In a file, only a unit can record where a queue ends. Write one that points to an
-            // expired record.
+            // The queue is empty, but its end offset must survive, and in a file only a unit can
+            // record it. So write one unit that points to an expired record.
             let expired = CqUnit {
                 phy_offset: 0,
                 size: 1,

@@ -37,11 +37,12 @@ pub(crate) struct LmqDispatchTarget {
 }
 
 impl RecordLmqDispatchPlan {
-    /// Finds the light queues that the properties name. Fails if new queues would raise the number
-    /// of light queues above `limit`.
+    /// Plans the dispatch of a record to the light queues that its properties name. Returns `None`
+    /// if the record enters no light queue. Fails if new queues would raise the number of light
+    /// queues above `limit`, for which `usize::MAX` means no limit.
     ///
-    /// `batch_counts` counts the earlier records of the same append. It is `None` if the append has
-    /// no other record.
+    /// `batch_counts` counts the earlier records of the same append for each queue, and this record
+    /// is added to it. It is `None` if the append has no other record.
     pub(crate) fn from_properties(
         queues: &ConsumeQueueStore,
         limit: usize,
@@ -64,6 +65,8 @@ impl RecordLmqDispatchPlan {
             light_queues(&names).filter(|(_, name)| queues.light_queue_index.owns(name))
         {
             let queue = queues.light_queue_index.get(name);
+
+            // A queue that has never been assigned an offset is created by this record.
             if limit != usize::MAX && queue.end_offset() == 0 {
                 new_queue_count += 1;
                 if queues.light_queue_index.count() + new_queue_count > limit {
@@ -125,7 +128,9 @@ impl RecordLmqDispatchPlan {
         }
     }
 
-    /// Adds the offsets that the record will get. Call it under the append lock.
+    /// Adds the property [`OFFSETS`] to the record's properties. It lists the offsets that the
+    /// record will get, one for each name in [`NAMES`] and in the same order. A removal needs no
+    /// offsets. Call it under the append lock.
     pub(crate) fn assign_offsets(&mut self) -> Result<(), PutError> {
         if self.queues.iter().any(|light| light.queue.is_deleted()) {
             return Err(PutError::Busy("a light queue is being deleted"));
@@ -134,6 +139,8 @@ impl RecordLmqDispatchPlan {
             return Ok(());
         }
 
+        // Replace the offsets of an earlier attempt. The byte 1 ends a property's name, and the
+        // byte 2 ends its value.
         let out = &mut self.properties;
         out.truncate(self.properties_len_without_offsets);
         out.extend_from_slice(OFFSETS.as_bytes());
@@ -143,7 +150,7 @@ impl RecordLmqDispatchPlan {
             if name_index > 0 {
                 out.push(SEPARATOR as u8);
             }
-            // Upstream needs a number for each name.
+            // Upstream needs a number for each name, so a name without a target queue gets 0.
             let target = queues.next_if(|queue| queue.index_in_dispatch_property == name_index);
             let offset = target.map_or(0, |light| {
                 light.queue.end_offset() + light.earlier_records_in_batch

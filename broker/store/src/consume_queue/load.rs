@@ -24,15 +24,18 @@ impl ConsumeQueueStore {
         let queue = Arc::new(self.new_queue(topic, queue_id));
         self.recover(&queue)?;
 
-        // Rebuild from the log what the files should contain but do not.
+        // Rebuild from the log the units that are missing at the start or at the end, compared with
+        // the range that the queue had at the last checkpoint.
         let key = (topic.to_owned(), queue_id);
         let expected = self.checkpointed_ranges.lock().get(&key).copied();
-        if self.is_head_missing(&queue, expected.as_ref())? {
-            self.rebuild_head(&queue)?;
+        if self.are_first_files_missing(&queue, expected.as_ref())? {
+            self.rebuild_first_files(&queue)?;
         }
         if expected.is_some_and(|expected| queue.max_offset() < expected.max_offset) {
             self.rebuild(&queue)?;
         }
+
+        // A queue without readable units may have been given an offset at which it must continue.
         if queue.min_offset() == queue.max_offset() && queue.max_offset() < end_if_empty {
             self.continue_empty_queue_at(&queue, end_if_empty)?;
         }
@@ -68,24 +71,26 @@ impl ConsumeQueueStore {
         Ok(())
     }
 
-    /// Finds the queue's last valid unit: it is in a file, within the log, and the record it points
-    /// to belongs to this queue and offset.
+    /// Sets the offsets of a queue from its files, and erases everything after the last valid unit.
+    /// A unit is valid if it points into the log, to a record of this queue and offset.
     pub(super) fn recover(&self, queue: &ConsumeQueue) -> Result<(), StoreError> {
         let io = |e| StoreError::io("read", &queue.dir, e);
         let mut inner = queue.inner.lock();
         inner.file_start_positions = self.usable_files(queue).map_err(io)?;
 
-        let first = inner
+        let first_offset = inner
             .file_start_positions
             .first()
             .map_or(0, |base| (base / UNIT as u64) as i64);
         let written_end = self
             .find_written_end(queue, &inner.file_start_positions)
             .map_err(io)?
-            .unwrap_or(first);
-        let end = self.find_valid_end(queue, first, written_end).map_err(io)?;
+            .unwrap_or(first_offset);
+        let end = self
+            .find_valid_end(queue, first_offset, written_end)
+            .map_err(io)?;
 
-        if end == first {
+        if end == first_offset {
             // The files contain no valid unit. Remove them; new ones are written from the log.
             for base in std::mem::take(&mut inner.file_start_positions) {
                 self.open_files
@@ -106,7 +111,7 @@ impl ConsumeQueueStore {
 
         self.zero_after_end(queue, end, &files)
             .map_err(|e| StoreError::io("cut", &queue.dir, e))?;
-        self.correct_min(queue, self.log.min_offset())
+        self.correct_min_offset(queue, self.log.min_offset())
     }
 
     /// Returns the start positions of the queue's files that can be used, and restores the length
@@ -115,15 +120,15 @@ impl ConsumeQueueStore {
         let mut bases = self.open_with_cache_as_reserve(|| numbered_files(&queue.dir))?;
         bases.retain(|base| base % self.file_size == 0);
 
-        // Use only the newest files without a gap between them.
+        // Use only the newest run of consecutive files.
         let first_after_gap = bases
             .windows(2)
             .rposition(|w| w[1] != w[0] + self.file_size)
             .map_or(0, |i| i + 1);
         bases.drain(..first_after_gap);
 
-        // Restore the length of a truncated file, because upstream rejects short files. Its missing
-        // units are rebuilt.
+        // Restore the length of each truncated file, because upstream rejects short files. The
+        // units that it has lost are rebuilt later.
         let mut unusable_count = 0;
         for (i, base) in bases.iter().enumerate() {
             let path = queue.dir.join(file_name(*base));
@@ -138,8 +143,8 @@ impl ConsumeQueueStore {
             }
         }
 
-        // A truncated file before the last one is treated as missing, together with all files
-        // before it.
+        // A truncated file other than the last leaves a gap in the units. So treat it as missing,
+        // together with all files before it.
         bases.drain(..unusable_count);
         Ok(bases)
     }
@@ -151,7 +156,7 @@ impl ConsumeQueueStore {
         for &base in bases.iter().rev() {
             let start = (base / UNIT as u64) as i64;
             let written_count = partition(0, units_per_file, |i| {
-                self.unit_on_file(queue, start + i)
+                self.read_unit_from_file(queue, start + i)
                     .map(|unit| unit.is_some_and(CqUnit::is_written))
             })?;
             if written_count > 0 {
@@ -171,14 +176,14 @@ impl ConsumeQueueStore {
     ) -> io::Result<i64> {
         let log_end = self.truncate_units_from_phy_offset.load(Ordering::Acquire);
         let mut end = partition(first, written_end, |offset| {
-            self.unit_on_file(queue, offset)
+            self.read_unit_from_file(queue, offset)
                 .map(|unit| unit.is_some_and(|u| u.end() <= log_end))
         })?;
 
         // A power cut can lose pages in the middle, which then read as zeros and can mislead the
         // binary search above. So check the last unit and go back until it is valid.
         while end > first {
-            if let Some(unit) = self.unit_on_file(queue, end - 1)? {
+            if let Some(unit) = self.read_unit_from_file(queue, end - 1)? {
                 let is_in_log = unit.is_written() && !unit.is_filler() && unit.end() <= log_end;
                 if is_in_log && self.points_at_its_record(queue, end - 1, unit)? {
                     break;
@@ -189,9 +194,11 @@ impl ConsumeQueueStore {
         Ok(end)
     }
 
-    /// Writes zeros after the queue's end. A power cut can lose a page and keep later ones. Those
-    /// old units would become visible again when the gap is filled, and could no longer be checked
-    /// once retention has deleted their records.
+    /// Writes zeros over anything that follows the offset `end` in the files that start at `files`.
+    ///
+    /// A power cut can lose a page and keep later ones. The old units in the later pages would
+    /// become visible again once new units fill the gap, and could no longer be checked after
+    /// retention has deleted their records.
     pub(super) fn zero_after_end(
         &self,
         queue: &ConsumeQueue,
@@ -203,8 +210,8 @@ impl ConsumeQueueStore {
             let file = self.file(queue, base, false)?;
             let from = end.max(base) - base;
 
-            // Read the rest of this page. For the later pages, ask the file system whether they
-            // have data.
+            // Look for leftovers: read the rest of the page that contains `from`, and ask the file
+            // system whether the sparse file has data in later pages.
             let page_end = from.next_multiple_of(PAGE as u64).min(self.file_size);
             let mut buffer = [0; PAGE];
             let rest_of_page = &mut buffer[..(page_end - from) as usize];
@@ -248,8 +255,8 @@ impl ConsumeQueueStore {
         )?;
         self.sync_next_offset(queue);
 
-        // Write and sync the units now. The file `offsets` already says that they are on disk, and
-        // retention relies on that.
+        // Write and sync the units now. The checkpoint file `offsets` already says that they are on
+        // disk, and retention relies on that.
         let io = |e| StoreError::io("write", &queue.dir, e);
         self.write_queue(&mut self.flush_state.lock(), queue)
             .map_err(io)?;
@@ -259,16 +266,16 @@ impl ConsumeQueueStore {
             self.disk.sync_data(&file).map_err(io)?;
         }
 
-        self.correct_min(queue, self.log.min_offset())
+        self.correct_min_offset(queue, self.log.min_offset())
     }
 
     /// Whether the queue's first files are missing.
     ///
-    /// Retention never deletes the file that contains the minimum offset. So if the first unit
-    /// points to a record after the start of the log, an earlier file is missing. The exception is
-    /// a queue whose earlier records ended exactly at the file border; then `expected` has the same
-    /// first offset.
-    pub(super) fn is_head_missing(
+    /// Retention deletes a queue file only when all its records have expired. So if the first file
+    /// does not start at offset 0, and its first unit points past the start of the log, an earlier
+    /// file may be missing. It is not missing if the checkpointed range `expected` shows that the
+    /// queue already started with this file.
+    pub(super) fn are_first_files_missing(
         &self,
         queue: &ConsumeQueue,
         expected: Option<&CheckpointedRange>,
@@ -295,21 +302,23 @@ impl ConsumeQueueStore {
         }))
     }
 
-    /// Rebuilds the units before the queue's first file from the log, if their records still exist.
-    pub(super) fn rebuild_head(&self, queue: &ConsumeQueue) -> Result<(), StoreError> {
-        let first = queue
+    /// Rebuilds the units before the queue's first file from the log. Does nothing unless the log
+    /// still has records whose offsets lead up to that file without a gap.
+    pub(super) fn rebuild_first_files(&self, queue: &ConsumeQueue) -> Result<(), StoreError> {
+        let first_offset_in_files = queue
             .inner
             .lock()
             .file_start_positions
             .first()
             .map_or(0, |base| base / UNIT as u64) as i64;
         let to = self
-            .unit(queue, first)?
+            .unit(queue, first_offset_in_files)?
             .map_or(0, |unit| unit.phy_offset as u64);
 
-        // Collect offsets without gaps up to the first existing unit. If the offsets start again,
-        // the topic was deleted and created again, so drop the earlier ones.
-        let mut begin = first;
+        // Scan the log up to the record of the first existing unit, and collect the last run of
+        // consecutive offsets, which starts at `begin`. A jump in the offsets starts a new run, for
+        // example because the topic was deleted and created again.
+        let mut begin = first_offset_in_files;
         let mut units = Vec::new();
         crate::commit_log::scan::scan(
             &self.log,
@@ -331,13 +340,16 @@ impl ConsumeQueueStore {
                 Ok(())
             },
         )?;
-        if units.is_empty() || begin < 0 || begin + units.len() as i64 != first {
+
+        let reaches_first_file =
+            !units.is_empty() && begin >= 0 && begin + units.len() as i64 == first_offset_in_files;
+        if !reaches_first_file {
             return Ok(());
         }
 
-        tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, from = begin, to = first, "the first files of a consume queue are missing: they are rebuilt");
+        tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, from = begin, to = first_offset_in_files, "the first files of a consume queue are missing: they are rebuilt");
         self.prepend_units(queue, begin, &units)?;
-        self.correct_min(queue, self.log.min_offset())
+        self.correct_min_offset(queue, self.log.min_offset())
     }
 
     /// Writes and syncs new files for `units`, which start at the offset `begin` and end where the
@@ -349,12 +361,13 @@ impl ConsumeQueueStore {
         units: &[CqUnit],
     ) -> Result<(), StoreError> {
         let io = |e| StoreError::io("write", &queue.dir, e);
-        let _work = self.flush_state.lock();
+        let _flush_state = self.flush_state.lock();
 
         // Write the last file first. After a crash, the next startup then still detects that files
         // are missing.
         let mut to = begin + units.len() as i64;
         while to > begin {
+            // This file gets the units `from..to`, preceded by fillers if they start in its middle.
             let base = (to - 1) as u64 * UNIT as u64 / self.file_size * self.file_size;
             let from = begin.max((base / UNIT as u64) as i64);
             let mut bytes = CqUnit::FILLER
@@ -365,7 +378,8 @@ impl ConsumeQueueStore {
             }
 
             let file = self.file(queue, base, true).map_err(io)?;
-            // Sync now, because the file `offsets` already says that these units are on disk.
+            // Sync now, because the checkpoint file `offsets` already says that these units are on
+            // disk.
             write_all_at(&*self.disk, &file, &bytes, 0)
                 .and_then(|()| self.disk.sync_data(&file))
                 .map_err(io)?;
@@ -400,10 +414,12 @@ impl ConsumeQueueStore {
         ends
     }
 
-    /// The range of offsets that each queue is certain to have after a sync, for the table of
-    /// queues. For loaded queues it is limited to `ends`, which the caller read before the
-    /// positions for the file `offsets`. Later units lie past those positions, so losing them is
-    /// not damage.
+    /// Returns the range of offsets that each queue is certain to have in its files after a sync,
+    /// for the table of queues. A queue that is not loaded keeps its checkpointed range.
+    ///
+    /// The range of a loaded queue stops at its entry in `ends`, which the caller got from
+    /// [`Self::ends`] before it chose the log positions for the checkpoint file `offsets`. Recovery
+    /// rebuilds later units from those positions, so losing them is not damage.
     pub(crate) fn durable_ranges(&self, ends: &HashMap<u64, i64>) -> CheckpointedRanges {
         let mut ranges = self.checkpointed_ranges.lock().clone();
         for (topic, queues) in self.queues_by_topic.read().iter() {
@@ -446,7 +462,8 @@ impl ConsumeQueueStore {
             return Ok(true);
         }
 
-        // A record has its offsets in light queues in its properties, so read all of it.
+        // A record's offsets in light queues are in its properties, at its end, so read the whole
+        // record.
         if is_light_queue(&queue.topic) {
             let mut bytes = vec![0; unit.size as usize];
             let n = self.log.read(position, &mut bytes)?;
@@ -457,6 +474,7 @@ impl ConsumeQueueStore {
             return Ok(record_offset == Some(offset));
         }
 
+        // For any other queue, the record's first fields suffice. The queue id is at byte 12.
         let mut head = [0; record::PHY_OFFSET_AT + 8];
         let n = self.log.read(unit.phy_offset as u64, &mut head)?;
         Ok(n == head.len()

@@ -1,5 +1,6 @@
-//! Saves the range of offsets that each queue had at the last sync, and the names of the index
-//! files. After a restart, this shows whether a queue or index file is damaged or just short.
+//! The table of queues: a file with the range of offsets that each queue had at the last sync, and
+//! with the names of the index files. After a restart, it shows whether a queue or the index has
+//! lost data, or never had more.
 //!
 //! | magic 8 | index files 4, each: number of its name 8 | per queue: topic length 2, topic, queue id 4, first offset on file 8, max offset 8 | CRC 4 |
 //!
@@ -45,6 +46,8 @@ pub(crate) fn read(path: &Path) -> io::Result<QueueTable> {
     }))
 }
 
+/// Decodes a table, or returns `None` if it is damaged. A table consists of the magic, the number
+/// of index files and their names, one entry for each queue, and the CRC of all that precedes it.
 pub(crate) fn decode(bytes: &[u8]) -> Option<QueueTable> {
     let (content, crc) = bytes.split_at_checked(bytes.len().checked_sub(4)?)?;
     if crc32fast::hash(content).to_be_bytes() != crc {
@@ -65,8 +68,9 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<QueueTable> {
         table.index_file_names.push(name);
     }
 
-    while let Some(len) = take(2) {
-        let topic = take(usize::from(u16::from_be_bytes(len.try_into().ok()?)))?;
+    // The entries of the queues fill the rest. Each starts with the length of its topic.
+    while let Some(topic_len) = take(2) {
+        let topic = take(usize::from(u16::from_be_bytes(topic_len.try_into().ok()?)))?;
         let topic = std::str::from_utf8(topic).ok()?.to_owned();
         let queue_id = i32::from_be_bytes(take(4)?.try_into().ok()?);
         let first_offset = i64::from_be_bytes(take(8)?.try_into().ok()?);

@@ -2,6 +2,8 @@
 
 use super::*;
 
+/// One entry of a queue, which points to a record in the log. It is stored in 20 bytes:
+///
 /// | physicalOffset 8 | size 4 | tagsCode 8 |
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CqUnit {
@@ -33,6 +35,7 @@ impl CqUnit {
         })
     }
 
+    /// Whether this is a unit or a filler, and not the zeros in the unused part of a file.
     pub(crate) fn is_written(self) -> bool {
         self.phy_offset >= 0 && self.size > 0
     }
@@ -41,6 +44,7 @@ impl CqUnit {
         self.size == FILLER_SIZE
     }
 
+    /// The position in the log after the unit's record, or 0 for a filler, which has no record.
     pub(super) fn end(self) -> u64 {
         if self.is_filler() {
             0

@@ -51,8 +51,8 @@ pub trait Disk: Send + Sync + 'static {
     }
 }
 
-/// Size and free space of a file system in bytes. As in `df`, space that is reserved for root
-/// counts as neither.
+/// Size and free space of a file system in bytes. As in `df`, neither includes the space that is
+/// reserved for root.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DiskUsage {
     /// Used plus available bytes.
@@ -111,7 +111,7 @@ pub(crate) fn write_all_at(
     Ok(())
 }
 
-/// Fills a file with zeros from `position` on, without changing its length.
+/// Fills the range `position..end` of a file with zeros, without changing the file's length.
 pub(crate) fn zero_from(
     disk: &dyn Disk,
     file: &File,

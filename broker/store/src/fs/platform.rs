@@ -6,7 +6,7 @@ use std::fs::File;
 /// Used if the machine does not report its memory.
 const ASSUMED_MEMORY_BYTES: u64 = 4 << 30;
 
-/// The memory in bytes that a process with this limit can use on this machine.
+/// The memory in bytes that a process can use: the smaller of its `limit` and the machine's memory.
 pub fn memory_bytes(limit: Option<u64>) -> u64 {
     let machine = machine_memory_bytes().unwrap_or(ASSUMED_MEMORY_BYTES);
     limit.map_or(machine, |limit| limit.min(machine))

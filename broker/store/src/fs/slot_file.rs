@@ -53,8 +53,8 @@ const MAGIC: &[u8; 8] = b"RCslot01";
 const SLOT: usize = 4096;
 
 /// A file that can be changed even if the disk is full. It has two slots, which are overwritten in
-/// turn; the one with the higher number is valid. After a crash during a write, the other slot is
-/// still valid.
+/// turn; the intact slot with the higher sequence number has the current content. A crash during a
+/// write damages only that slot, so the previous content survives in the other.
 pub struct DoubleBufferedFile {
     path: PathBuf,
     handle: Option<OpenSlots>,
@@ -98,7 +98,8 @@ fn decode(slot: &[u8]) -> Option<(u64, &[u8])> {
     is_valid.then_some((u64::from_be_bytes(*number), content))
 }
 
-/// Finds the valid slot of a file: its index, its number and its content.
+/// Finds the intact slot with the highest sequence number in the bytes of a file. Returns its
+/// index, its sequence number and its content.
 fn newest(bytes: &[u8]) -> Option<(usize, u64, &[u8])> {
     let (first, second) = bytes.split_at(bytes.len() / 2);
     [first, second]
@@ -114,8 +115,7 @@ impl DoubleBufferedFile {
         Self { path, handle: None }
     }
 
-    /// Returns the content, or `None` if the file does not exist. The error kind is `InvalidData`
-    /// if both slots are damaged.
+    /// Returns the content, or `None` if the file does not exist.
     ///
     /// # Errors
     ///
@@ -154,10 +154,10 @@ impl DoubleBufferedFile {
     /// Replaces the content. It is durable when the function returns. After an error, the next
     /// process may read the old or the new content.
     ///
-    /// The first save of a process creates a new file, because the content that the process read
-    /// may exist only in the page cache. In that case, the slot that would be overwritten is the
-    /// only valid one on disk. A new file is also created if the content does not fit into a slot.
-    /// If the disk is full, the first save uses the existing file.
+    /// Normally this overwrites the older slot. The first save of a process replaces the whole file
+    /// instead: the newer slot may exist only in the page cache, and the older slot would then be
+    /// the only valid one on disk. The file is also replaced if the content does not fit into a
+    /// slot. If the disk is too full for a new file, the save uses the slots as they are on disk.
     ///
     /// # Errors
     ///
@@ -168,11 +168,13 @@ impl DoubleBufferedFile {
             return self.save_in_place(content);
         }
 
-        // Write all bytes instead of leaving a hole, so that later saves need no new disk space.
+        // Build a new file with the content in its first slot. Write the zeros of both slots
+        // instead of leaving a hole, so that later saves need no new disk space.
         let mut bytes = encode(1, content);
         bytes.resize(2 * bytes.len().next_multiple_of(SLOT), 0);
 
-        // After an error, the handle could belong to a file that has been replaced.
+        // Drop the handle first, because `replace_file` can fail after it has replaced the file
+        // that the handle refers to.
         self.handle = None;
         match replace_file(&self.path, &bytes) {
             Err(e) if e.kind() == io::ErrorKind::StorageFull => {

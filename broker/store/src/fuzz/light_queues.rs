@@ -8,8 +8,11 @@ use crate::consume_queue::CqUnit;
 use crate::consume_queue::light::LightQueueIndex;
 use crate::fs::disk::RealDisk;
 
-/// Opens an index and uses it. The first byte is the number of entries in the table; the others are
-/// in the journal. An entry is a byte with its length, and its content without lengths and CRC.
+/// Opens an index of light queues from arbitrary entries, uses it, and checks that it opens again.
+///
+/// The first byte of the input selects how many of the entries go into the table; the others go
+/// into the journal. Each entry is given as a length byte and its content. This function adds the
+/// two lengths and the CRC that the real format requires.
 pub fn light_queues(bytes: &[u8]) {
     let Some((&table_entry_count, mut rest)) = bytes.split_first() else {
         return;
@@ -24,6 +27,8 @@ pub fn light_queues(bytes: &[u8]) {
         entries.push(with_crc(&[&length, content, &length].concat()));
         rest = after;
     }
+
+    // The bytes that are left over become a damaged last entry.
     entries.push(rest.to_vec());
 
     let (table, journal) = entries.split_at(usize::from(table_entry_count) % entries.len());
@@ -37,6 +42,7 @@ pub fn light_queues(bytes: &[u8]) {
     let open = || LightQueueIndex::open(dir.clone(), SEGMENT, Arc::new(RealDisk), true);
     let index = open().unwrap_or_else(|e| panic!("a damaged index is rebuilt: {e}"));
 
+    // Read both ends of each queue, and add a unit to it.
     let covered = index.covered();
     let unit = CqUnit {
         phy_offset: covered as i64,

@@ -30,7 +30,11 @@ fn split_steps(bytes: &[u8]) -> Option<(&[[u8; STEP]], &[u8])> {
     Some((steps.as_chunks().0, rest))
 }
 
-/// Writes a log with an entry for each step, and returns its bytes.
+/// Writes a log with one entry for each step into `dir`, and returns its bytes. `header` encodes
+/// the entries' headers.
+///
+/// A step consists of the length of the message in units of four bytes, the kind of damage to apply
+/// to the entry, and a value for that damage.
 fn write_log(
     dir: &Path,
     steps: &[[u8; STEP]],
@@ -45,6 +49,7 @@ fn write_log(
         let value = u64::from_be_bytes(*value);
         let frame_len = FRAME_HEADER + encoded_record(0, 0, &message).len();
 
+        // Start a new file if the entry does not fit into this one.
         let remaining = SEGMENT - log.len() as u64 % SEGMENT;
         if frame_len as u64 + END_FILE_MIN_BLANK > remaining {
             log.extend(record::blank(remaining));
@@ -61,7 +66,9 @@ fn write_log(
             crc: 0,
         };
 
-        // Apply the step's change. Only change 7 comes after the checksums are computed.
+        // Damage the entry: changes 1 to 5 set a field of the header, and 6 overwrites a byte of
+        // the body, all with valid checksums. Change 7 overwrites a byte of the encoded header, and
+        // so breaks its checksum. Any other number changes nothing.
         let byte_index = (value >> 8) as usize;
         let byte = value as u8;
         let body_at = byte_index % body.len();
@@ -119,6 +126,7 @@ pub fn raft_log(bytes: &[u8]) {
     }
     let _ = use_log(&dir);
 
+    // Restore a second copy of the log, as from a backup.
     let end = write_log(&restored, steps, RaftFrameHeader::header).len() as u64;
     if let Ok(new_end) = init_dledger_group(&restored, SEGMENT, end, Some(1_000), end / 2) {
         assert!(new_end <= end);
@@ -183,6 +191,8 @@ pub fn java_dledger(bytes: &[u8]) {
     if store.convert(&to, &RealDisk, &mut |_, _| {}).is_ok() {
         let _ = use_log(&to.join("dledger-n0"));
     }
+
+    // If no step damages its entry, all entries must be found.
     if steps.iter().all(|step| step[1] == 0) {
         assert_eq!(store.last_entry().index, steps.len() as u64);
     }

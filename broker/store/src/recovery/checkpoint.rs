@@ -12,8 +12,9 @@ use crate::fs::disk::read_full_at;
 const CHECKPOINT_LEN: u64 = 4096;
 const CHECKPOINT_FIELDS: usize = 40;
 
-/// Store timestamps of the newest records that are durable in log, queues and index. Encoded as
-/// big-endian 64-bit integers from byte 0.
+/// The content of upstream's file `checkpoint`: the store timestamps of the newest records that are
+/// durable in the log (`physic`), the queues (`logics`) and the index, and two log positions that
+/// this broker does not use. Encoded as big-endian 64-bit integers from byte 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StoreCheckpoint {
     pub(crate) physic_msg_timestamp: i64,
@@ -46,8 +47,8 @@ impl StoreCheckpoint {
         bytes
     }
 
-    /// Treats damaged timestamps as unknown. A timestamp in the future would make recovery start
-    /// too late in the log.
+    /// Returns all zeros, which mean "unknown", if one of the three timestamps is damaged. A
+    /// timestamp in the future would make recovery start too late in the log.
     fn decode(bytes: &[u8; CHECKPOINT_FIELDS]) -> Self {
         let field = |i: usize| crate::commit_log::record::i64_at(bytes, i * 8).unwrap_or(0);
         let is_damaged = (0..3).any(|i| !(0..MAX_TIMESTAMP_MS).contains(&field(i)));
@@ -85,8 +86,8 @@ pub(crate) struct CrashRecoveryCheckpoint {
     pub(crate) queue_count: u64,
     /// Start of the last record in the index, or `u64::MAX` if the index is empty.
     pub(crate) last_indexed_phy_offset: u64,
-    /// The table of queues does not include the records from this position on. No queue was deleted
-    /// or truncated after the log had reached it.
+    /// The table of queues includes the records below this position. No queue was deleted or
+    /// truncated after the log had reached this position.
     pub(crate) queue_manifest_end_phy_offset: u64,
     /// The [fingerprint](super::identity) of the record at `last_record_phy_offset`.
     pub(crate) last_record_fingerprint: u32,
@@ -99,7 +100,7 @@ pub(crate) struct CrashRecoveryCheckpoint {
 pub(crate) enum CheckpointReadResult {
     Valid(CrashRecoveryCheckpoint),
     /// The file `offsets` is missing, incomplete, damaged or of another version.
-    Nothing,
+    Unavailable,
     /// Another broker has used the store since the offsets were saved.
     Outdated,
 }
@@ -150,7 +151,7 @@ impl CrashRecoveryCheckpoint {
         let saved_offsets = read("offsets")?.first_chunk().and_then(Self::decode);
 
         Ok(match saved_offsets {
-            None => CheckpointReadResult::Nothing,
+            None => CheckpointReadResult::Unavailable,
             Some(offsets) if Some(offsets.checkpoint) == checkpoint => {
                 CheckpointReadResult::Valid(offsets)
             }
@@ -219,7 +220,9 @@ pub(crate) struct StoreCheckpointFiles {
 }
 
 impl StoreCheckpointFiles {
-    /// Opens or creates both files. The offsets are `None` if they do not belong to the checkpoint.
+    /// Opens or creates both files, and returns them with the checkpoint and the saved offsets that
+    /// they contain. The offsets are `None` if they are missing or damaged, or were saved with
+    /// another checkpoint.
     pub(crate) fn open(
         root: &Path,
     ) -> Result<(Self, StoreCheckpoint, Option<CrashRecoveryCheckpoint>), StoreError> {
@@ -239,10 +242,13 @@ impl StoreCheckpointFiles {
         };
 
         let path = root.join("checkpoint");
+
+        // A new, empty file gives a checkpoint of zeros.
         let mut checkpoint_bytes = [0; CHECKPOINT_FIELDS];
         read_full_at(&files.checkpoint, &mut checkpoint_bytes, 0)
             .map_err(|e| StoreError::io("read", &path, e))?;
 
+        // Give the file the length that it has in Apache's broker.
         let length = files
             .checkpoint
             .metadata()

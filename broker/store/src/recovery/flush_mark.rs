@@ -2,9 +2,9 @@
 //! machine.
 //!
 //! If writing a page to disk fails, Linux marks the page as clean. Its data can still be read, and
-//! a later fdatasync succeeds without writing it; a power cut then loses it. So after a process
-//! died, a successful sync says nothing about data after the last sync that the dead process
-//! completed. That data is written again first ([`CommitLogSegments::rewrite`]).
+//! a later fdatasync succeeds without writing it; a power cut then loses it. So if a process died,
+//! the next process cannot make that process's unsynced data durable just by syncing it. It writes
+//! the data again first ([`CommitLogSegments::rewrite`]).
 //!
 //! For queues and index this effort is not needed: after a failure their pages are removed from the
 //! page cache, and missing content is rebuilt from the log.
@@ -70,7 +70,8 @@ impl SavedCommitLogFlushState {
 
     fn decode(bytes: &[u8; LEN], boot: [u8; 16]) -> Option<Self> {
         let (content, crc) = bytes.split_at(LEN - 4);
-        // On systems without a boot id all boots look the same.
+        // Unlike for the saved offsets, a boot id of zeros matches, too. So on a system without
+        // boot ids, the file stays valid after a reboot.
         let is_valid = content.starts_with(MAGIC)
             && content[8..24] == boot
             && crc32fast::hash(content).to_be_bytes() == crc;

@@ -34,6 +34,8 @@ pub(crate) fn check_supported_format(config: &StoreConfig) -> Result<(), StoreEr
             dir.display()
         ))
     };
+
+    // The Java broker keeps the log of a DLedger member in `dledger-<id>/data`.
     for entry in fs::read_dir(root).map_err(|e| StoreError::io("list", root, e))? {
         let entry = entry.map_err(|e| StoreError::io("list", root, e))?;
         let is_member = entry.file_name().to_string_lossy().starts_with("dledger-");
@@ -42,7 +44,8 @@ pub(crate) fn check_supported_format(config: &StoreConfig) -> Result<(), StoreEr
         }
     }
 
-    // With storePathDLedgerCommitLog, both brokers have their files in the same directory.
+    // With storePathDLedgerCommitLog, the Java broker's files are in the directory that this broker
+    // uses for its log, so only their content tells them apart.
     let log_dir = config.commit_log_dir();
     let files = numbered_files(&log_dir).map_err(|e| StoreError::io("list", &log_dir, e))?;
     if config.raft_log.is_some()
@@ -54,8 +57,10 @@ pub(crate) fn check_supported_format(config: &StoreConfig) -> Result<(), StoreEr
     Ok(())
 }
 
-/// Rejects a store whose queues or metadata have a format that this broker does not read.
+/// Rejects a store that has data in a format that this broker does not read: queues, metadata or
+/// pop state in RocksDB, batch consume queues, or the compaction log of a Java broker.
 pub(crate) fn check_supported_tables(root: &Path) -> Result<(), StoreError> {
+    // A RocksDB database is recognized by its file `CURRENT`.
     let rocksdb_paths = [
         "consumequeue_r",
         "consumequeue/CURRENT",
@@ -110,8 +115,10 @@ pub(crate) fn begins_java_entry(path: &Path) -> Result<bool, StoreError> {
     Ok(i32::from_be_bytes(magic) == JAVA_ENTRY_MAGIC)
 }
 
-/// Refuses a directory that was used with the other value of `enableDLegerCommitLog`. The two modes
-/// keep their logs in different directories, so the old messages would silently be missing.
+/// Refuses a store whose log this broker would overlook, because the log was written with the other
+/// value of `enableDLegerCommitLog`, or by a dledger member with another log directory. A plain log
+/// is in `commitlog` and a member's log in `dledger-<id>`, so the old messages would silently be
+/// missing.
 pub(crate) fn check_dledger_mode(config: &StoreConfig) -> Result<(), StoreError> {
     let list_error = |path: &Path, e| StoreError::io("list", path, e);
     let has_log_files = |dir: &Path| -> Result<bool, StoreError> {
@@ -128,12 +135,15 @@ pub(crate) fn check_dledger_mode(config: &StoreConfig) -> Result<(), StoreError>
                 plain_log_dir.display()
             )));
         }
+
+        // A member that finds its own log overlooks nothing.
         if has_log_files(&config.commit_log_dir())? {
             return Ok(());
         }
     }
 
-    // This broker has no dledger log of its own, so it would ignore any that the store contains.
+    // This broker is either no dledger member, or a member whose own log is empty. In both cases it
+    // would ignore a member's log that the store contains.
     for entry in fs::read_dir(&config.root).map_err(|e| list_error(&config.root, e))? {
         let entry = entry.map_err(|e| list_error(&config.root, e))?;
         let path = entry.path();

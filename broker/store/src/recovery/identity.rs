@@ -74,9 +74,14 @@ pub(crate) fn check_log_exists(config: &StoreConfig) -> Result<(), StoreError> {
     )))
 }
 
-/// Whether the directory has no log files, or only blank ones although records were synced.
+/// Whether the log has lost all its content: its directory has no log files, or only blank ones
+/// although the saved offsets say that records in them were synced. A file is *blank* if it begins
+/// with zeros instead of a record.
 fn is_log_empty(root: &Path, log_dir: &Path) -> Result<bool, StoreError> {
     let list_error = |e| StoreError::io("list", log_dir, e);
+
+    // Collect the range of positions and the path of each blank file. Any file that begins with
+    // data shows that the log exists.
     let mut blank_files = Vec::new();
     for base in numbered_files(log_dir).map_err(list_error)? {
         let path = log_dir.join(file_name(base));
@@ -94,7 +99,8 @@ fn is_log_empty(root: &Path, log_dir: &Path) -> Result<bool, StoreError> {
         return Ok(true);
     };
 
-    // A power cut leaves blank files, too, but only if nothing in them was synced.
+    // A power cut leaves blank files, too, but only if nothing in them was synced. So blank files
+    // prove a loss only if the saved offsets report a synced position past their start.
     let CheckpointReadResult::Valid(saved_offsets) = CrashRecoveryCheckpoint::read(root)? else {
         return Ok(false);
     };
@@ -102,7 +108,8 @@ fn is_log_empty(root: &Path, log_dir: &Path) -> Result<bool, StoreError> {
         return Ok(false);
     }
 
-    // A log whose first block is damaged still has its last record.
+    // The files may only look blank because their first block is damaged. Such a log still has its
+    // last record, so look there, too.
     let last_record = saved_offsets.last_record_phy_offset;
     match blank_files
         .iter()

@@ -1,7 +1,7 @@
 //! Remembers that the log may lack its tail: records that consumers have already read.
 //!
 //! The marker must survive restarts until a master has handled it, so it is an empty file in the
-//! store's directory. An administrator may create that file, too.
+//! store's directory. An administrator may also set the marker by creating that file.
 
 use std::fs::{self, File};
 use std::io;

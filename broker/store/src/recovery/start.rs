@@ -11,8 +11,8 @@ pub(super) struct StoreRecoveryInputs {
     pub(super) was_clean_shutdown: bool,
     /// The saved offsets, if the last record that they name exists.
     pub(super) recovery_checkpoint: Option<CrashRecoveryCheckpoint>,
-    /// Everything that `recovery_checkpoint` names was written since the machine started, or by a
-    /// clean stop.
+    /// No data that `recovery_checkpoint` describes can be lost, because the stop was clean or the
+    /// machine has not been rebooted since.
     pub(super) is_checkpointed_data_intact: bool,
     /// The end of the synced records, if the log still has them but has lost newer records.
     pub(super) records_lost_after_phy_offset: Option<u64>,
@@ -26,7 +26,7 @@ pub(super) struct StoreRecoveryInputs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum QueueRecoveryStart {
     At(u64),
-    /// At the newest record that a queue names.
+    /// At the newest record that any queue points to.
     NewestInQueues,
     /// At the newest file that is not newer than the checkpoint.
     ByCheckpoint,
@@ -48,9 +48,9 @@ impl StoreRecoveryInputs {
     }
 
     /// Where to start reading the log for the queues.
-    pub(super) fn for_queues(&self) -> QueueRecoveryStart {
-        let has_nothing = self.recovery_checkpoint.is_none() && self.queue_count == 0;
-        if self.is_other_log || self.lacks_queues() || has_nothing {
+    pub(super) fn queue_recovery_start(&self) -> QueueRecoveryStart {
+        let has_no_offsets_or_queues = self.recovery_checkpoint.is_none() && self.queue_count == 0;
+        if self.is_other_log || self.lacks_queues() || has_no_offsets_or_queues {
             return QueueRecoveryStart::At(self.min_phy_offset);
         }
 
@@ -70,17 +70,23 @@ impl StoreRecoveryInputs {
 
     /// Where to start reading the log for the index. `last_indexed` is the position of the newest
     /// record in the index.
-    pub(super) fn for_index(&self, last_indexed: Option<u64>, is_newest_file_empty: bool) -> u64 {
+    pub(super) fn index_recovery_start(
+        &self,
+        last_indexed: Option<u64>,
+        is_newest_file_empty: bool,
+    ) -> u64 {
         let start = match (last_indexed, &self.recovery_checkpoint) {
             // None of the dispatched records had a key.
             (None, Some(offsets)) if offsets.last_indexed_phy_offset == u64::MAX => {
                 offsets.dispatched_phy_offset
             }
             (None, _) => self.min_phy_offset,
-            // The record may have had more keys than the previous, full file could take.
+            // The newest index file is empty, so the previous file may have filled up in the middle
+            // of this record's keys. Read the record again.
             (Some(position), _) if is_newest_file_empty => position,
             (Some(position), _) => match self.complete_offsets() {
-                // The index has every record that it had when the offsets were saved.
+                // The index has every record that it had when the offsets were saved, so the
+                // records between its newest one and the dispatched position have no keys.
                 Some(offsets)
                     if offsets.last_indexed_phy_offset != u64::MAX
                         && position >= offsets.last_indexed_phy_offset =>
@@ -184,7 +190,7 @@ mod tests {
                 QueueRecoveryStart::ByCheckpoint,
             ),
         ] {
-            assert_eq!(known.for_queues(), start, "{case}");
+            assert_eq!(known.queue_recovery_start(), start, "{case}");
         }
     }
 
@@ -216,10 +222,10 @@ mod tests {
             ("nothing known", without_own(), Some(850), 850),
             ("older than the log", without_own(), Some(20), 100),
         ] {
-            assert_eq!(known.for_index(last, false), start, "{case}");
+            assert_eq!(known.index_recovery_start(last, false), start, "{case}");
         }
 
-        assert_eq!(known().for_index(Some(850), true), 850);
+        assert_eq!(known().index_recovery_start(Some(850), true), 850);
     }
 
     #[test]

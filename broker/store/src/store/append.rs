@@ -74,6 +74,8 @@ impl MessageStore {
             .and_then(|()| self.encode(&[after], usize::MAX, &mut encoded))
             .and_then(|()| self.append_encoded(&all_messages, &mut encoded, || Ok(())));
 
+        // Remove `after` and `before` from the result, so that only `messages` are reported and
+        // counted.
         let bytes = result.as_mut().ok().map(|appended| {
             appended.records.pop();
             appended.records.drain(..before.len());
@@ -104,8 +106,8 @@ impl MessageStore {
         }
     }
 
-    /// Encodes the messages into `encoded`. The result is not returned by value, because records
-    /// are large and would be copied.
+    /// Checks the messages against the size limits, encodes them and adds them to `encoded`. The
+    /// records are not returned by value, because they are large and would be copied.
     pub(crate) fn encode<'a>(
         &self,
         messages: &[PutMessage<'a>],
@@ -135,7 +137,8 @@ impl MessageStore {
             };
             let mut record = EncodedRecord::new(&fields);
 
-            // A record must fit into one segment.
+            // The record must respect the size limit, and must fit into one segment together with
+            // the blank record that ends the segment.
             let limit = record_limit.min((self.log.segment_size() - END_FILE_MIN_BLANK) as usize);
             if record.size > limit {
                 return Err(PutError::MessageTooLarge {
@@ -144,6 +147,9 @@ impl MessageStore {
                 });
             }
 
+            // Find the light queues that the record also enters. Lite topics have light queues even
+            // without `enableLmq`. In a batch, count the records for each light queue, because
+            // later records get their offsets after the earlier ones.
             let is_lite = || message.properties.starts_with(LITE_PROPERTIES_PREFIX);
             if (self.config.enable_lmq || is_lite()) && record.in_consume_queue {
                 record.lmq_dispatch = RecordLmqDispatchPlan::from_properties(
@@ -172,8 +178,8 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Like [`Self::check_capacity`], but ignores the backlog of queues and index. For data that
-    /// can be sent again later.
+    /// Like [`Self::check_capacity`], but ignores the backlog of queues and index. This is for
+    /// replicated data, which the sender can send again later.
     pub(super) fn check_log_capacity(&self, appended: u64, total: u64) -> Result<(), PutError> {
         let reserved_bytes = if self.raft_frame_index.is_some() {
             RAFT_ENTRY_RESERVE
@@ -199,8 +205,9 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Appends messages that [`Self::encode`] has encoded. `admit` is called under the append lock,
-    /// and can still reject them.
+    /// Appends messages to the ring, all or none. `encoded` holds the record that [`Self::encode`]
+    /// made for each of `messages`, in the same order. `admit` is called under the append lock, and
+    /// can still reject the batch by returning an error.
     pub(crate) fn append_encoded(
         &self,
         messages: &[PutMessage<'_>],
@@ -213,8 +220,8 @@ impl MessageStore {
         let mut guard = self.append_state.lock();
         let state = &mut *guard;
 
-        // The offsets in light queues become properties, so they must be added before the sizes are
-        // summed.
+        // A record's offsets in its light queues become properties of the record and change its
+        // size, so they must be assigned before the sizes are summed.
         for record in encoded
             .iter_mut()
             .filter(|record| record.lmq_dispatch.is_some())
@@ -227,23 +234,30 @@ impl MessageStore {
         if state.accepts_appends_only_as_leader && state.leader_term.is_none() {
             return Err(PutError::NotLeader);
         }
+
         let queue_flags = messages
             .iter()
             .fold(0, |flags, message| flags | message.queue.flags());
         if queue_flags & REFUSED != 0 {
             return Err(PutError::Busy("the topic is being deleted"));
         }
+
         admit()?;
         self.stop_dispatching_from_log(state)?;
+
         self.check_capacity(
             state.tail_cache_writer.next_phy_offset,
             total_bytes + max_padding,
         )?;
+
+        // The hook of a Raft log is the last check, because the append must not fail once the hook
+        // has accepted the entry.
         if let (Some(frames), Some(term)) = (&self.raft_frame_index, state.leader_term) {
             self.run_frame_append_hook(frames, state, term, total_bytes)?;
         }
 
-        // In a Raft log, the records are collected in `frame_body` and enter the ring as one frame.
+        // Copy the records into the ring. In a Raft log, they are first collected in `frame_body`,
+        // and then enter the ring as one frame, which must not span two segments.
         let store_timestamp = self.next_store_timestamp(state);
         let mut frame_body = std::mem::take(&mut state.raft_frame_buffer);
         if is_raft_log {
@@ -263,14 +277,18 @@ impl MessageStore {
             self.push_frame(frames, state, term, RaftFrameHeader::RECORDS, &frame_body);
         }
 
+        // If one of the queues is being compacted, tell the compaction which keys now have a newer
+        // record.
         if queue_flags & WATCHED != 0 {
-            self.mark_replaced(messages);
+            self.mark_superseded_keys(messages);
         }
 
+        // Keep the buffer for the next append.
         frame_body.clear();
         frame_body.shrink_to(MAX_RETAINED_FRAME_BYTES);
         state.raft_frame_buffer = frame_body;
 
+        // Publish the new end of the log, so that the writer sees the records.
         let end_phy_offset = state.tail_cache_writer.next_phy_offset;
         self.appended_offset
             .store(end_phy_offset, Ordering::Release);
@@ -309,7 +327,7 @@ impl MessageStore {
     }
 
     /// Lets a former slave or follower dispatch its own appends. Fails until all received records
-    /// are in their queues, because the next queue offsets follow them.
+    /// are in their queues, because the offsets of new records must continue after theirs.
     #[inline]
     fn stop_dispatching_from_log(&self, state: &CommitLogAppendState) -> Result<(), PutError> {
         if self.reput_from_offset.load(Ordering::Acquire) != u64::MAX {
@@ -325,9 +343,10 @@ impl MessageStore {
 
     /// Chooses the store timestamp of the next batch.
     ///
-    /// Timestamps should not decrease, because searches by time rely on their order. But if the
-    /// clock was far ahead and is corrected, the new time is used, or delayed messages would be
-    /// delivered much too late.
+    /// Timestamps should not decrease, because searches by time rely on their order. So after a
+    /// small step back of the clock, the last timestamp is used again. But if the clock was far
+    /// ahead and is corrected, the new time is used, or delayed messages would be delivered much
+    /// too late.
     #[inline]
     fn next_store_timestamp(&self, state: &mut CommitLogAppendState) -> i64 {
         let now = self.clock.now_ms();
@@ -349,6 +368,9 @@ impl MessageStore {
         store_timestamp: i64,
         frame_body: &mut Vec<u8>,
     ) -> AppendedRecord {
+        // In a Raft log, the record follows the frame's header and the earlier records of the
+        // batch, none of which are in the ring yet. In a plain log, the record may have to start a
+        // new segment.
         let is_raft_log = self.is_raft_log();
         let phy_offset = if is_raft_log {
             state.tail_cache_writer.next_phy_offset + (FRAME_HEADER + frame_body.len()) as u64
@@ -372,6 +394,8 @@ impl MessageStore {
             });
         }
 
+        // Queue the record for dispatch: once for its own queue and the index, and once more for
+        // each of its light queues.
         let size = record.size as u32;
         let mut index_key_hashes = SmallVec::new();
         if self.index.is_some() && record.needs_key_index {
@@ -401,8 +425,9 @@ impl MessageStore {
         }
     }
 
-    /// If `size` bytes and a blank record do not fit into the segment, fills the segment and
-    /// continues in the next one.
+    /// Makes room for `size` bytes. If these bytes and a final blank record do not fit into the
+    /// current segment, pads the segment with a blank record and zeros, so that the log continues
+    /// in the next one.
     pub(super) fn roll(&self, state: &mut CommitLogAppendState, size: u64) {
         let free_bytes = state.segment_end_phy_offset - state.tail_cache_writer.next_phy_offset;
         if size + END_FILE_MIN_BLANK <= free_bytes {

@@ -50,8 +50,9 @@ impl MessageStore {
         }
     }
 
-    /// Syncs the log if that was requested, if enough bytes are unflushed, or if
-    /// `flushCommitLogThoroughInterval` has expired (upstream `FlushRealTimeService`).
+    /// Syncs the log. With ASYNC_FLUSH, does so only if a sync was requested, if enough bytes are
+    /// unflushed, or if `flushCommitLogThoroughInterval` has expired (upstream
+    /// `FlushRealTimeService`).
     pub(super) fn flush_round(&self) {
         let is_requested = self.flush_requested.take();
         let is_async = self.config.flush == FlushDiskType::AsyncFlush;
@@ -71,7 +72,8 @@ impl MessageStore {
             }
             self.flush_to_disk();
 
-            // Continue while there is new data. With ASYNC_FLUSH, only if there is a lot.
+            // Sync again if more data was written during the sync. With ASYNC_FLUSH, do so only if
+            // there is a lot of new data.
             let new_bytes = unflushed_bytes();
             if new_bytes == 0 || (is_async && new_bytes < self.config.early_flush_threshold_bytes) {
                 return;
@@ -83,9 +85,10 @@ impl MessageStore {
     /// the kernel may have lost the data.
     pub(super) fn flush_to_disk(&self) {
         let flush_guard = self.flush_lock.lock();
-        let timestamp = self.last_written_store_timestamp.load(Ordering::Acquire);
+        let target_timestamp = self.last_written_store_timestamp.load(Ordering::Acquire);
         let target = self.written_offset();
 
+        // Sync each segment that has unsynced data.
         let mut position = self.flushed_offset();
         while position < target {
             let Some(segment) = self.log.at(position) else {
@@ -94,7 +97,8 @@ impl MessageStore {
                 continue;
             };
 
-            // Unsynced data of the previous process must be written again before it is synced.
+            // A write of the previous process may have failed unnoticed, and a sync alone would not
+            // repeat it. So write that process's unsynced data again first.
             let inherited_end = self
                 .previous_run_end_phy_offset
                 .load(Ordering::Relaxed)
@@ -105,8 +109,8 @@ impl MessageStore {
                 Ok(())
             };
             if let Err(e) = rewrite_result.and_then(|()| self.log.sync(&segment)) {
-                // Release the lock first, because listeners are called now and may shut the store
-                // down.
+                // Release the lock first, because `poison` calls the listeners, which may shut the
+                // store down.
                 drop(flush_guard);
                 self.poison(format!("fdatasync {}: {e}", segment.path.display()));
                 return;
@@ -114,8 +118,9 @@ impl MessageStore {
             position = segment.end();
         }
 
+        // Everything up to `target` is on disk now.
         self.last_flushed_store_timestamp
-            .store(timestamp, Ordering::Release);
+            .store(target_timestamp, Ordering::Release);
         self.flushed_offset.fetch_max(target, Ordering::AcqRel);
         self.flush_state_file.record_sync(target);
         self.debug_check();
@@ -141,8 +146,8 @@ impl MessageStore {
             tracing::warn!(%error, "could not save the positions of the Raft entries");
         }
 
-        // If the table of the light queues is not saved, the next start only reads more of their
-        // journal.
+        // A full disk may keep the table of the light queues from being saved. That is harmless:
+        // the next start only has to read more of their journal.
         let save_table = || recovery::ignore_disk_full(self.queues.light_queue_index.save_if_due());
         if let Err(error) = self.save_offsets(false).and_then(|()| save_table()) {
             self.background_failed(error);
@@ -179,31 +184,38 @@ impl MessageStore {
     }
 
     /// Writes the queues to their files, then saves the offsets from which recovery starts. If a
-    /// sync is due, or if `force_sync` is set, the index is written too, and everything is synced.
+    /// sync is due, or if `force_sync` is set, also writes the index and the table of queues, and
+    /// syncs everything.
     pub(super) fn save_offsets(&self, force_sync: bool) -> Result<(), StoreError> {
-        let mut state = self.checkpoint.lock();
+        let mut checkpoint_writer = self.checkpoint.lock();
 
-        // Read the ends of the queues before the dispatch progress, so that the table of queues
-        // includes no unit past the saved offsets.
-        let is_sync_due = self.is_queue_sync_due(&state) || force_sync;
+        // A sync also writes the table of queues, which lists where each queue ends. Read these
+        // ends before the dispatch progress, so that the table includes no unit past the saved
+        // offsets.
+        let is_sync_due = self.is_queue_sync_due(&checkpoint_writer) || force_sync;
         let table_snapshot = is_sync_due.then(|| (self.confirm_offset(), self.queues.ends()));
         let progress = self.dispatch_progress();
 
         self.queues.write_dirty(self.tail_cache.min_offset())?;
-        self.update_index(&mut state, progress.phy_offset, is_sync_due)?;
+        self.update_index(&mut checkpoint_writer, progress.phy_offset, is_sync_due)?;
 
-        let has_changed = progress.phy_offset != state.recovery_checkpoint.dispatched_phy_offset
-            || state.recovery_checkpoint.queue_count != self.queues.count_on_disk() as u64;
-        let has_unsynced_records = progress.phy_offset > state.dispatch_synced_phy_offset;
+        // Stop here if the saved offsets are still current and nothing has to be synced.
+        let saved_offsets = &checkpoint_writer.recovery_checkpoint;
+        let has_changed = progress.phy_offset != saved_offsets.dispatched_phy_offset
+            || saved_offsets.queue_count != self.queues.count_on_disk() as u64;
+        let has_unsynced_records =
+            progress.phy_offset > checkpoint_writer.dispatch_synced_phy_offset;
         let must_sync = force_sync || (is_sync_due && has_unsynced_records);
         if !has_changed && !must_sync {
             return Ok(());
         }
 
-        let mut manifest = None;
+        // Sync queues and index. Build the table first, so that it lists only units and index files
+        // that this sync includes.
+        let mut new_table = None;
         if must_sync && let Some((table_end, queue_ends)) = table_snapshot {
             let index_files = self.index.as_ref().map(IndexService::names);
-            manifest = Some(queue_table::QueueTable {
+            new_table = Some(queue_table::QueueTable {
                 queues: self.queues.durable_ranges(&queue_ends),
                 index_file_names: index_files.unwrap_or_default(),
             });
@@ -212,23 +224,30 @@ impl MessageStore {
             if let Some(index) = &self.index {
                 index.sync()?;
             }
-            state.since_last_sync = Stopwatch::start();
-            state.dispatch_synced_phy_offset = progress.phy_offset;
-            state.recovery_checkpoint.queue_manifest_end_phy_offset = table_end;
+            checkpoint_writer.since_last_sync = Stopwatch::start();
+            checkpoint_writer.dispatch_synced_phy_offset = progress.phy_offset;
+            checkpoint_writer
+                .recovery_checkpoint
+                .queue_manifest_end_phy_offset = table_end;
         }
 
-        self.update_recovery_checkpoint(&mut state, &progress, must_sync);
+        // Save the checkpoint and the offsets. After a sync, also write the table and sync these
+        // files.
+        self.update_recovery_checkpoint(&mut checkpoint_writer, &progress, must_sync);
         let path = self.config.root.join("checkpoint");
-        state
+        checkpoint_writer
             .files
-            .write(&state.recovery_checkpoint)
+            .write(&checkpoint_writer.recovery_checkpoint)
             .map_err(|e| StoreError::io("write", &path, e))?;
 
-        if let Some(manifest) = manifest {
+        if let Some(new_table) = new_table {
             let table_path = self.config.root.join(QUEUE_TABLE);
-            queue_table::write(&table_path, &manifest)
+            queue_table::write(&table_path, &new_table)
                 .map_err(|e| StoreError::io("write", table_path, e))?;
-            state.files.sync().map_err(|e| StoreError::sync(&path, e))?;
+            checkpoint_writer
+                .files
+                .sync()
+                .map_err(|e| StoreError::sync(&path, e))?;
         }
         Ok(())
     }
@@ -244,8 +263,9 @@ impl MessageStore {
         has_interval_expired || unsynced_bytes >= OFFSETS_BYTES
     }
 
-    /// Reads how far records are dispatched. Takes the writer lock, so that the values belong
-    /// together, and notes that the index of the light queues is complete up to there.
+    /// Reads how far records are dispatched, and notes that the index of the light queues is
+    /// complete up to that position. Takes the writer lock, so that the values are from the same
+    /// moment.
     fn dispatch_progress(&self) -> DispatchProgress {
         let writer = self.writer.lock();
         self.queues.light_queue_index.cover(self.confirm_offset());
@@ -264,8 +284,8 @@ impl MessageStore {
     /// Adds the pending keys to the index. Writes the index to its files only if `must_write` is
     /// set, or if the log has moved far since the last write.
     ///
-    /// Writes are rare because nearly every key changes another page of slots. After a kill, the
-    /// log is indexed again from the last record that was written.
+    /// Writes are kept rare because nearly every key dirties another page of the hash table. After
+    /// a kill, recovery indexes the log again from the last record that was written to the index.
     fn update_index(
         &self,
         state: &mut CheckpointWriter,
@@ -288,52 +308,67 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Brings the checkpoint and the offsets in `state` up to date, without writing them.
+    /// Updates in `checkpoint_writer` the content of the two files from which recovery starts,
+    /// without writing them: upstream's `checkpoint`, and this broker's `offsets`, which includes a
+    /// copy of the former.
+    ///
+    /// `are_queues_synced` says whether the caller has just synced the queues up to `progress`.
     fn update_recovery_checkpoint(
         &self,
-        state: &mut CheckpointWriter,
+        checkpoint_writer: &mut CheckpointWriter,
         progress: &DispatchProgress,
         are_queues_synced: bool,
     ) {
-        let flushed_offset = self.flushed_offset();
-        let flushed_timestamp = self.last_flushed_store_timestamp.load(Ordering::Acquire);
-        let offsets = &mut state.recovery_checkpoint;
+        let log_synced_end = self.flushed_offset();
+        let log_synced_timestamp = self.last_flushed_store_timestamp.load(Ordering::Acquire);
+        let queues_synced_end = checkpoint_writer.dispatch_synced_phy_offset;
+        let saved_offsets = &mut checkpoint_writer.recovery_checkpoint;
 
-        let checkpoint = &mut offsets.checkpoint;
-        checkpoint.physic_msg_timestamp = checkpoint.physic_msg_timestamp.max(flushed_timestamp);
+        // Upstream's checkpoint has the store timestamp of the newest record that is on disk, for
+        // the log ("physic") and for the queues ("logics"). These timestamps never move back here.
+        let upstream = &mut saved_offsets.checkpoint;
+        upstream.physic_msg_timestamp = upstream.physic_msg_timestamp.max(log_synced_timestamp);
         if are_queues_synced {
-            checkpoint.logics_msg_timestamp = checkpoint
+            upstream.logics_msg_timestamp = upstream
                 .logics_msg_timestamp
                 .max(progress.last_store_timestamp);
         }
+
+        // After a kill, Apache's broker deletes each index file whose newest entry is later than
+        // the index timestamp (`IndexService.load`), but indexes only the last seconds of the log
+        // again. So keep this timestamp ahead of all entries, even if the index is not synced.
         if self.index.is_some() {
-            // After a kill, upstream deletes an index file that ends later than this
-            // (`IndexService.load`), and rebuilds only the entries of the last seconds.
-            checkpoint.index_msg_timestamp = checkpoint
-                .index_msg_timestamp
-                .max(progress.last_store_timestamp + crate::recovery::checkpoint::SAFETY_MS);
-        }
-        checkpoint.confirm_phy_offset = 0;
-
-        // Recovery starts to read at the synced position, so the log must be on disk up to it. The
-        // flushed offset cannot take its place, because on a slave that may lie inside a record.
-        if state.dispatch_synced_phy_offset <= flushed_offset {
-            offsets.dispatch_synced_phy_offset = state.dispatch_synced_phy_offset;
+            let ahead_of_entries =
+                progress.last_store_timestamp + crate::recovery::checkpoint::SAFETY_MS;
+            upstream.index_msg_timestamp = upstream.index_msg_timestamp.max(ahead_of_entries);
         }
 
-        offsets.dispatched_phy_offset = progress.phy_offset;
-        offsets.last_record_phy_offset = progress.last_record_phy_offset;
-        offsets.queue_count = self.queues.count_on_disk() as u64;
-        offsets.last_indexed_phy_offset = self
+        // This broker does not maintain upstream's confirm offset. Clear any value that Apache's
+        // broker has left, because it would be stale.
+        upstream.confirm_phy_offset = 0;
+
+        // After a power cut, recovery reads the log from the saved synced position, so the log must
+        // be on disk up to there, too. While the log lags, keep the previous position. The log's
+        // own synced end cannot serve instead, because on a slave it may lie inside a record.
+        if queues_synced_end <= log_synced_end {
+            saved_offsets.dispatch_synced_phy_offset = queues_synced_end;
+        }
+
+        // After a kill or a clean stop, recovery starts at the dispatched position instead. The
+        // other values let it check that the log, the queues and the index are still complete.
+        saved_offsets.dispatched_phy_offset = progress.phy_offset;
+        saved_offsets.last_record_phy_offset = progress.last_record_phy_offset;
+        saved_offsets.queue_count = self.queues.count_on_disk() as u64;
+        saved_offsets.last_indexed_phy_offset = self
             .index
             .as_ref()
             .and_then(IndexService::last_phy)
             .unwrap_or(u64::MAX);
-        self.update_fingerprints(offsets);
+        self.update_fingerprints(saved_offsets);
     }
 
-    /// Stores in `offsets` the fingerprints that identify this log. If the log cannot be read, they
-    /// keep their old values, and the next start may rebuild the queues.
+    /// Stores in `offsets` the fingerprints that identify this log. If the log cannot be read, the
+    /// fingerprints keep their old values, and the next start may rebuild the queues.
     pub(super) fn update_fingerprints(&self, offsets: &mut CrashRecoveryCheckpoint) {
         let fingerprint_at = |position| {
             let mut head = Vec::with_capacity(RECORD_HEAD_BYTES);
@@ -355,23 +390,26 @@ impl MessageStore {
 
     /// Prepares disk space after the end of the log, so that writes are faster. With SYNC_FLUSH the
     /// space is filled with zeros, because a sync of blocks that were written before takes half the
-    /// time. With ASYNC_FLUSH it is only allocated. Errors are ignored; the writer will meet them
-    /// itself.
+    /// time. With ASYNC_FLUSH the space is only allocated. An error just ends the round, because
+    /// the writer will run into it, too, and handle it.
     pub(super) fn prepare_round(&self) {
         loop {
+            // The log must not get a new start between choosing a position and creating its
+            // segment.
             let reset_guard = self.commit_log_reset_lock.lock();
             let written_end = self.written_offset();
             let from = self.next_prepare_start(written_end);
-            if from >= written_end + PREPARE_AHEAD
-                || self.signals.stop.load(Ordering::Acquire)
-                || self.writable().is_err()
-            {
+
+            let is_far_enough_ahead = from >= written_end + PREPARE_AHEAD;
+            let is_stopping = || self.signals.stop.load(Ordering::Acquire);
+            if is_far_enough_ahead || is_stopping() || self.writable().is_err() {
                 return;
             }
 
             // Prepare only the segment that is being written, and the next one.
             let segment_size = self.log.segment_size();
-            if from >= written_end - written_end % segment_size + 2 * segment_size {
+            let current_segment_start = written_end - written_end % segment_size;
+            if from >= current_segment_start + 2 * segment_size {
                 return;
             }
             let Ok(segment) = self.log.ensure(from) else {
@@ -379,6 +417,8 @@ impl MessageStore {
             };
             drop(reset_guard);
 
+            // Prepare one step. The position advances even if that fails, so the step is not tried
+            // again.
             let to = (from + PREPARE_STEP)
                 .min(segment.end())
                 .min(written_end + PREPARE_AHEAD);
@@ -398,7 +438,7 @@ impl MessageStore {
     }
 
     /// Where to prepare disk space next: where the last step ended or, if the writer has come too
-    /// close to that, at the border of a block ahead of the writer.
+    /// close to that position, at a block boundary ahead of the writer.
     fn next_prepare_start(&self, written_end: u64) -> u64 {
         let prepared_end = self.preallocated_offset.load(Ordering::Relaxed);
         let earliest_start = match self.config.flush {
@@ -425,8 +465,9 @@ impl MessageStore {
         let mut position = from;
 
         while position < to {
-            // Announce the range before looking at the writer's (see "Zero fill" in the parent
-            // module).
+            // Never overwrite records: first announce where the zeros start, and only then check
+            // how far the writer has come. The writer does the same in reverse, and waits for the
+            // lock if the ranges overlap (see "Zero fill" in the parent module).
             let _zeroing = self.zero_fill_lock.lock();
             self.zero_fill_start_phy_offset
                 .store(position, Ordering::Relaxed);
@@ -443,6 +484,7 @@ impl MessageStore {
                     position - segment.base_offset,
                 )
             } else {
+                // Give up, as after an I/O error.
                 Err(io::ErrorKind::Other.into())
             };
             self.zero_fill_start_phy_offset
@@ -455,8 +497,8 @@ impl MessageStore {
         }
 
         // Sync the zeros now, in the background, so that the next sync of messages is not delayed.
-        // Linux reports a failed write only once for each open file. So open the file again here,
-        // or the thread that syncs messages could miss an error.
+        // Linux reports a failed write only once for each open file. So open the file again here;
+        // otherwise this sync could consume an error that the thread that syncs messages must see.
         File::open(&segment.path)
             .and_then(|file| self.disk.sync_data(&file))
             .is_ok()

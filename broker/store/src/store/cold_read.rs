@@ -91,8 +91,9 @@ pub(crate) struct ColdReadBuffer {
 }
 
 impl ColdReadBuffer {
-    /// Returns the bytes where the record of a unit should be; `None` if the log lacks them. If the
-    /// file must be read, everything up to the position `read_ahead_end` returns is buffered too.
+    /// Returns the bytes at the place in the log that `unit` points to; `None` if the log lacks
+    /// them. If they are not buffered yet, reads them together with everything up to the position
+    /// that `read_ahead_end` returns.
     pub(crate) fn record(
         &mut self,
         log: &CommitLogSegments,
@@ -135,8 +136,9 @@ impl ColdReadBuffer {
     }
 }
 
-/// Returns the end position of a read that starts with the first wanted unit. It includes further
-/// wanted records as long as they are close together and within the limits of count and bytes.
+/// Returns the log position at which a single read should end that starts with the record of the
+/// first wanted unit. The read includes further wanted records as long as they are close together
+/// and within the limits of count and bytes. Returns 0 if no unit is wanted.
 pub(crate) fn coalesced_end(
     units: &[CqUnit],
     is_wanted: impl Fn(&CqUnit) -> bool,
@@ -151,7 +153,8 @@ pub(crate) fn coalesced_end(
         let record_end = position + size as u64;
         let read_start = *first_position.get_or_insert(position);
 
-        // The first record is always read.
+        // The first record is always read. Each further record must closely follow the previous
+        // one, and stay within the limits.
         if read_end > 0 {
             let is_close = position >= read_end && position - read_end <= MAX_GAP;
             let is_within_limits = || {
@@ -186,8 +189,9 @@ mod tests {
             // Records that are not wanted are skipped.
             (&[(100, 10), (110, 7), (150, 10)], 32, 1_000, 160),
             (&[(100, 10), (110, 7)], 32, 1_000, 110),
-            // The next record is too far away, or before the first one. The latter happens if the
-            // topic was deleted and created again, or if the unit is damaged.
+            // The next record is too far away, or lies before the first one. A record lies before
+            // its predecessor if the topic was deleted and created again, or if the unit is
+            // damaged.
             (&[(100, 10), (110 + FAR, 10)], 32, 1_000, 110),
             (&[(100, 10), (109 + FAR, 10)], 32, 1_000, 119 + FAR as u64),
             (&[(100, 10), (20, 10)], 32, 1_000, 110),

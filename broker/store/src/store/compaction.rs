@@ -1,10 +1,9 @@
 //! Finds the records that a compacted topic must keep although their part of the log will be
 //! deleted: those that are still the newest of their key.
 //!
-//! The caller appends them again ([`MessageStore::append_copies`]). While a
-//! [`CompactionScan`] exists, each append to its queue marks the keys that it replaces,
-//! under the same lock that gives records their order. So a copy never comes after a newer record
-//! of its key.
+//! The caller appends them again ([`MessageStore::append_copies`]). While a [`CompactionScan`]
+//! exists, each append to the scanned queue marks the keys that it supersedes, under the same lock
+//! that gives records their order. So a copy never comes after a newer record of its key.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -76,7 +75,7 @@ impl CompactionOffsetMap {
     }
 
     /// Notes that a newer record of this key was appended.
-    fn replace(&mut self, key: &str) {
+    fn mark_superseded(&mut self, key: &str) {
         let hash = self.hash(key);
         if let Some(location) = self.locations.get_mut(&hash) {
             location.is_superseded = true;
@@ -163,7 +162,9 @@ impl MessageStore {
         self.newest_of(queue, (from, below), MAX_KEYS, stopped)
     }
 
-    /// [`Self::newest_records`] with a chosen limit of keys.
+    /// Does the work of [`Self::newest_records`], but remembers at most `max_keys` keys. Scans from
+    /// the queue offset `from` up to the log position `below`, and then makes appends to the queue
+    /// mark the keys that they supersede.
     fn newest_of<'a>(
         &'a self,
         queue: &'a Arc<ConsumeQueue>,
@@ -173,32 +174,38 @@ impl MessageStore {
     ) -> Result<CompactionScan<'a>, StoreError> {
         let mut newest_by_key = CompactionOffsetMap::default();
         let mut next_part_offset = None;
-        let next_offset = self.read_keys(queue, from, stopped, |offset, unit, entry| {
-            if unit.phy_offset.unsigned_abs() >= below {
-                return false;
-            }
 
-            let Some((key, is_deleted)) = entry else {
-                return true;
-            };
-            if is_deleted {
-                newest_by_key.remove(key);
-                return true;
-            }
+        // The closure returns whether to continue. The scan stops at `below`, or at the first key
+        // for which there is no space, where the next part then begins.
+        let first_unscanned_offset =
+            self.read_keys(queue, from, stopped, |offset, unit, key_and_deletion| {
+                if unit.phy_offset.unsigned_abs() >= below {
+                    return false;
+                }
 
-            let location = CompactionRecordLocation {
-                phy_offset: unit.phy_offset.unsigned_abs(),
-                size: unit.size.unsigned_abs(),
-                is_superseded: false,
-            };
-            let has_space = newest_by_key.add(key, location, max_keys);
-            if !has_space {
-                next_part_offset = Some(offset);
-            }
-            has_space
-        })?;
+                // Skip a unit whose record is missing or has no key.
+                let Some((key, is_deleted)) = key_and_deletion else {
+                    return true;
+                };
+                if is_deleted {
+                    newest_by_key.remove(key);
+                    return true;
+                }
 
-        // Under the append lock, so that each append either precedes the watch or marks its keys.
+                let location = CompactionRecordLocation {
+                    phy_offset: unit.phy_offset.unsigned_abs(),
+                    size: unit.size.unsigned_abs(),
+                    is_superseded: false,
+                };
+                let has_space = newest_by_key.add(key, location, max_keys);
+                if !has_space {
+                    next_part_offset = Some(offset);
+                }
+                has_space
+            })?;
+
+        // Start watching the queue under the append lock, so that each append either is complete
+        // before the watch begins, or marks its keys.
         let _append = self.append_state.lock();
         *self.queue_under_compaction.lock() = Some(QueueUnderCompaction {
             queue: Arc::clone(queue),
@@ -210,13 +217,16 @@ impl MessageStore {
             store: self,
             queue,
             next_part_start_queue_offset: next_part_offset,
-            first_unscanned_queue_offset: next_offset,
+            first_unscanned_queue_offset: first_unscanned_offset,
         })
     }
 
-    /// Calls `visit` for each visible unit from the offset `from` on, with the key of its record
-    /// and whether the record deletes the key. Stops when `visit` returns false. Returns the offset
-    /// at which it stopped.
+    /// Calls `visit` for each visible unit from the offset `from` on, until `visit` returns false.
+    /// Returns the offset of the unit for which it did so, or else the end of the queue. Fails if
+    /// `stopped` is set.
+    ///
+    /// `visit` gets the unit's queue offset, the unit, and a pair of the record's key and whether
+    /// the record deletes that key. The pair is `None` if the record is missing or has no key.
     fn read_keys(
         &self,
         queue: &ConsumeQueue,
@@ -238,7 +248,7 @@ impl MessageStore {
                 .units(queue, next_offset, UNITS, &mut units)
                 .map_err(|e| StoreError::io("read the queues in", &self.config.root, e))?;
             if units.is_empty() {
-                // The queue file with this offset is missing.
+                // The queue file with this offset is missing, so continue in the next file.
                 next_offset = self
                     .queues
                     .next_file_offset(queue, next_offset)
@@ -246,6 +256,9 @@ impl MessageStore {
                 continue;
             }
 
+            // Read the units' records in batches of limited size. `record_ranges` has one element
+            // for each unit that points to a record: where the record is in `bytes`, or `None` if
+            // the log lacks it.
             let mut remaining_units = units.as_slice();
             while !remaining_units.is_empty() {
                 let (unit_count, locations) = next_read_batch(remaining_units);
@@ -261,11 +274,11 @@ impl MessageStore {
                     let record = range.and_then(|range| StoredRecord::parse(&bytes[range], false));
                     let key = record.as_ref().and_then(|record| record.property("KEYS"));
                     // An empty body deletes the key.
-                    let entry = record
+                    let key_and_deletion = record
                         .as_ref()
                         .zip(key.as_deref())
                         .map(|(record, key)| (key, record.body_len == 0));
-                    if !visit(next_offset, unit, entry) {
+                    if !visit(next_offset, unit, key_and_deletion) {
                         return Ok(next_offset);
                     }
                     next_offset += 1;
@@ -277,8 +290,8 @@ impl MessageStore {
     }
 
     /// Appends copies of records that the current scan has found. If one of them was superseded
-    /// meanwhile, nothing is appended, and the error is [`PutError::Busy`]. Copies are also
-    /// accepted if the disk is fuller than `diskSpaceWarningLevelRatio`, because they free space:
+    /// meanwhile, nothing is appended, and the error is [`PutError::Busy`]. Copies are accepted
+    /// even if the disk is fuller than `diskSpaceWarningLevelRatio`, because they free space:
     /// without them, the log's oldest file has to stay.
     ///
     /// # Errors
@@ -294,7 +307,8 @@ impl MessageStore {
         })?;
 
         let mut encoded = SmallVec::new();
-        // The record was accepted before, perhaps with another `maxMessageSize`.
+        // Apply no size limit: the records were accepted before, perhaps with a larger
+        // `maxMessageSize`.
         self.encode(&messages, usize::MAX, &mut encoded)?;
 
         self.append_encoded(&messages, &mut encoded, || {
@@ -316,13 +330,16 @@ impl MessageStore {
         })
     }
 
-    /// Notes which keys these messages replace. Called under the append lock.
+    /// Notes in the running compaction which keys get a newer record from these messages. Called
+    /// under the append lock.
     #[cold]
-    pub(crate) fn mark_replaced(&self, messages: &[PutMessage<'_>]) {
+    pub(crate) fn mark_superseded_keys(&self, messages: &[PutMessage<'_>]) {
         if let Some(compaction) = &mut *self.queue_under_compaction.lock() {
             for message in messages {
                 if Arc::ptr_eq(message.queue, &compaction.queue) {
-                    compaction.newest_record_by_key.replace(message.keys);
+                    compaction
+                        .newest_record_by_key
+                        .mark_superseded(message.keys);
                 }
             }
         }
@@ -344,11 +361,14 @@ impl CompactionScan<'_> {
     /// If the scan of the queue and its records cannot be completed.
     pub fn catch_up(&mut self, stopped: &AtomicBool) -> Result<usize, StoreError> {
         let mut superseded_keys = Vec::with_capacity(UNITS);
-        let mut remaining_keys = self.change(|newest| newest.locations.len());
+        let mut remaining_keys = self.with_key_map(|newest| newest.locations.len());
 
-        // Later records are marked when they are appended.
+        // Records that are appended from now on mark their keys themselves, so they need not be
+        // read.
         let end = self.queue.max_offset();
         while remaining_keys > 0 && self.first_unscanned_queue_offset < end {
+            // Collect the keys of one batch of records without the lock that appends need, and then
+            // remove them under the lock. A record without a key gives `None`.
             superseded_keys.clear();
             self.first_unscanned_queue_offset = self.store.read_keys(
                 self.queue,
@@ -363,7 +383,7 @@ impl CompactionScan<'_> {
                 },
             )?;
 
-            remaining_keys = self.change(|newest| {
+            remaining_keys = self.with_key_map(|newest| {
                 for key in superseded_keys.iter().flatten() {
                     newest.remove(key);
                 }
@@ -375,7 +395,7 @@ impl CompactionScan<'_> {
 
     /// The records that must be copied: no newer one was appended for their keys.
     pub fn to_copy(&self) -> Vec<NewestKeyRecord> {
-        self.change(|newest| newest.to_copy())
+        self.with_key_map(|newest| newest.to_copy())
     }
 
     /// Whether this record is still the newest of its key.
@@ -385,12 +405,12 @@ impl CompactionScan<'_> {
 
     /// Forgets a record that cannot be read any more.
     pub fn discard(&self, record: &NewestKeyRecord) {
-        self.change(|newest| newest.locations.remove(&record.key));
+        self.with_key_map(|newest| newest.locations.remove(&record.key));
     }
 
     /// Position of the oldest record that remains in the scan.
     pub fn min_phy_offset(&self) -> Option<u64> {
-        self.change(|newest| {
+        self.with_key_map(|newest| {
             newest
                 .locations
                 .values()
@@ -399,7 +419,8 @@ impl CompactionScan<'_> {
         })
     }
 
-    fn change<T: Default>(&self, change: impl FnOnce(&mut CompactionOffsetMap) -> T) -> T {
+    /// Calls `change` with the newest record of each key, under the lock of the running compaction.
+    fn with_key_map<T: Default>(&self, change: impl FnOnce(&mut CompactionOffsetMap) -> T) -> T {
         let mut compaction = self.store.queue_under_compaction.lock();
         compaction
             .as_mut()

@@ -120,8 +120,8 @@ impl DynamicStoreConfig {
         )
     }
 
-    /// How much of the log's newest part is assumed to be in memory, as a percentage of the
-    /// machine's memory.
+    /// How much of the log's newest part is assumed to be in memory, as a percentage of the usable
+    /// memory: the machine's memory or the process's memory limit, whichever is smaller.
     pub(crate) fn in_memory_ratio(&self) -> f64 {
         self.access_message_in_memory_max_ratio.load(Relaxed).into()
     }

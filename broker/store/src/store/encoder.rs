@@ -62,11 +62,12 @@ impl RecordHeaderBuffer {
 }
 
 impl<'a> EncodedRecord<'a> {
-    /// The caller must have checked the lengths of topic and properties, and that the record's size
-    /// fits in an i32.
+    /// Encodes the header of a record, with zeros for its offsets and its store timestamp. Body,
+    /// topic and properties are only borrowed. The caller must have checked the lengths of topic
+    /// and properties, and that the record's size fits in an i32.
     pub(crate) fn new(fields: &CommitLogRecordFields<'a>) -> Self {
-        // Set these two bits from the addresses. Their values in `sys_flag` come from a client or
-        // another record and can be wrong.
+        // Set the two IPv6 bits from the addresses. Their values in `fields.sys_flag` come from a
+        // client or another record and can be wrong.
         let mut sys_flag = fields.sys_flag & !(BORN_HOST_V6 | STORE_HOST_V6);
         if fields.born_host.is_ipv6() {
             sys_flag |= BORN_HOST_V6;
@@ -75,8 +76,9 @@ impl<'a> EncodedRecord<'a> {
             sys_flag |= STORE_HOST_V6;
         }
 
-        // After the header come the body, the topic with a length of 1 byte (2 in version 2), and
-        // the properties with a length of 2 bytes.
+        // The header has 88 bytes, and 12 more for each IPv6 address. After it come the body, the
+        // topic with a length of 1 byte (2 in version 2), and the properties with a length of 2
+        // bytes.
         let topic = fields.topic.as_bytes();
         let is_magic_v2 = topic.len() > MAX_TOPIC_V1;
         let head_len = 88
@@ -90,6 +92,8 @@ impl<'a> EncodedRecord<'a> {
             + 2
             + fields.properties.len();
 
+        // Write the header's fields in upstream's order. As upstream, clear the sign bit of the
+        // body's CRC.
         let mut head = RecordHeaderBuffer {
             bytes: [0; MAX_HEAD],
             len: 0,
@@ -136,7 +140,8 @@ impl<'a> EncodedRecord<'a> {
         Ok(())
     }
 
-    /// Sets the offsets and the store timestamp, and passes the record to `put` in pieces.
+    /// Sets the offsets and the store timestamp, and passes the record to `put` in four pieces:
+    /// header, body, topic and properties.
     pub(crate) fn write(
         &mut self,
         queue_offset: i64,
@@ -152,7 +157,8 @@ impl<'a> EncodedRecord<'a> {
         put(&self.header[..self.header_len]);
         put(self.body);
 
-        // The topic and the length of the properties are passed as one piece.
+        // The third piece has the topic's length (1 byte, or 2 in version 2), the topic, and the
+        // length of the properties (2 bytes).
         let mut piece = [0u8; 2 + MAX_TOPIC + 2];
         let topic_start = if self.is_magic_v2 {
             piece[..2].copy_from_slice(&(self.topic.len() as u16).to_be_bytes());
@@ -164,6 +170,8 @@ impl<'a> EncodedRecord<'a> {
         let topic_end = topic_start + self.topic.len();
         piece[topic_start..topic_end].copy_from_slice(self.topic);
 
+        // A record in light queues has extended properties, which include its offsets in those
+        // queues.
         let properties = match &self.lmq_dispatch {
             None => self.properties,
             Some(plan) => &plan.properties,

@@ -107,8 +107,8 @@ pub enum NonBlockingGetOutcome {
     Cold,
 }
 
-/// Upper limit of units that one read checks, as upstream's: 16,000 bytes of the queue, or 20 units
-/// for each wanted message if that is more.
+/// Upper limit of units that one read checks, as upstream's: 16,000 bytes of the queue. A read may
+/// instead check 20 units for each wanted message, if that is more.
 const MAX_FILTER_UNITS: usize = 16_000 / UNIT;
 /// With a filter by properties, one read examines at most this many messages. That is a few
 /// milliseconds' work on a thread that may block, and a consumer of rare messages then needs few
@@ -116,8 +116,8 @@ const MAX_FILTER_UNITS: usize = 16_000 / UNIT;
 const MAX_FILTER_MESSAGES: usize = 64_000;
 /// With a filter by properties, one read examines at most this many bytes.
 const MAX_FILTER_BYTES: usize = 16 * 1024 * 1024;
-/// Replaces [`MAX_FILTER_MESSAGES`] on a thread that must not block. If this is not enough for a
-/// full response, the read starts over on a thread that may block.
+/// Replaces [`MAX_FILTER_MESSAGES`] on a thread that must not block. If examining so few messages
+/// does not fill the response, the read starts over on a thread that may block.
 const QUICK_FILTER_MESSAGES: usize = 500;
 /// Replaces [`MAX_FILTER_BYTES`] on a thread that must not block.
 const QUICK_FILTER_BYTES: usize = 512 * 1024;
@@ -156,8 +156,8 @@ thread_local! {
 impl MessageStore {
     /// Copies whole records from memory. Never reads a file.
     ///
-    /// A caller that already has the requested queue passes it as `queue`, which saves a lookup. It
-    /// is ignored if it was deleted meanwhile.
+    /// A caller that already has the requested queue passes it as `queue`, which saves a lookup.
+    /// The argument is ignored if it is a light queue, or was deleted meanwhile.
     pub fn get_message(
         &self,
         queue: Option<&Arc<ConsumeQueue>>,
@@ -186,7 +186,7 @@ impl MessageStore {
         let result = match outcome {
             NonBlockingGetOutcome::Done(result) => result,
             NonBlockingGetOutcome::Cold => {
-                GetMessageResult::without(GetMessageStatus::ServiceNotAvailable, 0, 0, 0)
+                GetMessageResult::empty(GetMessageStatus::ServiceNotAvailable, 0, 0, 0)
             }
         };
         self.count_get(&result);
@@ -230,8 +230,10 @@ impl MessageStore {
         }
     }
 
-    /// Follows upstream `DefaultMessageStore.getMessage`. Reads files only if it has a
-    /// `cold_buffer`. `units` is scratch space.
+    /// Reads the requested records into `out`, as upstream's `DefaultMessageStore.getMessage` does.
+    /// Reads files only if it has a `cold_buffer`, and otherwise returns
+    /// [`NonBlockingGetOutcome::Cold`] if a file is needed. `known_queue` saves the lookup of the
+    /// queue, and `units` is scratch space.
     fn get(
         &self,
         known_queue: Option<&Arc<ConsumeQueue>>,
@@ -243,8 +245,11 @@ impl MessageStore {
         use GetMessageStatus::*;
         let offset = request.offset;
         let empty_outcome = |status, next_offset, min, max| {
-            NonBlockingGetOutcome::Done(GetMessageResult::without(status, next_offset, min, max))
+            NonBlockingGetOutcome::Done(GetMessageResult::empty(status, next_offset, min, max))
         };
+
+        // If the offset is outside the queue, the result tells the consumer where to continue. With
+        // such corrections disabled, as they can be on a slave, the consumer keeps its offset.
         let corrected = |new_offset: i64| {
             if self.config.corrects_out_of_range_offsets {
                 new_offset
@@ -256,6 +261,7 @@ impl MessageStore {
         if self.is_closed() {
             return empty_outcome(ServiceNotAvailable, 0, 0, 0);
         }
+
         let queue = match known_queue {
             Some(queue) => Arc::clone(queue),
             None => match self.try_find_queue(request.topic, request.queue_id) {
@@ -266,7 +272,7 @@ impl MessageStore {
         };
 
         // Read the maximum first. Retention may raise the minimum meanwhile, but never above this
-        // maximum.
+        // maximum. Then handle the offsets at which there is nothing to read.
         let max = queue.max_offset();
         let min = queue.min_offset();
         if max == 0 {
@@ -285,8 +291,8 @@ impl MessageStore {
         scan.finish(stop, output_start, out)
     }
 
-    /// Removes from the page cache the part of the log that a slow consumer has read. It would
-    /// otherwise displace the newest part of the log.
+    /// Removes from the page cache the part of the log that a slow consumer has read. That old data
+    /// would otherwise displace the newest part of the log.
     fn drop_page_cache(&self, from: u64, to: u64) {
         let Some(segment) = self.log.at(from) else {
             return;
@@ -324,7 +330,7 @@ struct QueueScan<'a> {
     store: &'a MessageStore,
     queue: &'a ConsumeQueue,
     request: &'a GetMessageRequest<'a>,
-    limits: GetMessageTransferLimits,
+    limits: TransferLimits,
     /// Whether this read may block to read files.
     may_block: bool,
     filters_by_properties: bool,
@@ -347,6 +353,7 @@ struct QueueScan<'a> {
 }
 
 impl<'a> QueueScan<'a> {
+    /// Prepares a read at the request's offset, in a queue that holds `min_offset..max_offset`.
     #[inline]
     fn new(
         store: &'a MessageStore,
@@ -356,10 +363,13 @@ impl<'a> QueueScan<'a> {
         max_offset: i64,
         may_block: bool,
     ) -> Self {
+        // Estimate how much of the log's end is in the page cache. Older records have other limits.
         let log_end = store.confirm_offset();
         let in_memory_bytes =
             (store.usable_ram_bytes as f64 * store.dynamic_config.in_memory_ratio() / 100.0) as u64;
 
+        // Limit how much the read examines. A filter by properties has to read every record, so it
+        // has limits of its own, which are low on a thread that must not block.
         let filters_by_properties = matches!(request.filter, MessageFilter::Properties(_));
         let (max_units, max_filter_bytes) = if !filters_by_properties {
             let max_count = usize::try_from(request.max_count).unwrap_or(usize::MAX);
@@ -377,13 +387,13 @@ impl<'a> QueueScan<'a> {
             store,
             queue,
             request,
-            limits: GetMessageTransferLimits::new(&store.dynamic_config, request),
+            limits: TransferLimits::new(&store.dynamic_config, request),
             may_block,
             filters_by_properties,
             on_disk_below: log_end.saturating_sub(in_memory_bytes),
             max_units,
             max_filter_bytes,
-            result: GetMessageResult::without(
+            result: GetMessageResult::empty(
                 GetMessageStatus::NoMatchedMessage,
                 request.offset,
                 min_offset,
@@ -397,7 +407,9 @@ impl<'a> QueueScan<'a> {
         }
     }
 
-    /// Examines units until the queue ends, `max_units` is reached, or there is a reason to stop.
+    /// Examines units, and copies the matching records to `out`. Returns `Continue` at the end of
+    /// the queue or after `max_units`, and `Break` with the reason if it stops earlier. Files are
+    /// read only with a `cold_buffer`; `units` is scratch space.
     #[inline]
     fn run(
         &mut self,
@@ -406,7 +418,7 @@ impl<'a> QueueScan<'a> {
         out: &mut BytesMut,
     ) -> ControlFlow<ScanStop> {
         // Without a filter, load no more units than can be returned.
-        let step = match self.request.filter {
+        let units_per_load = match self.request.filter {
             MessageFilter::All => self.limits.requested_max_count.clamp(1, STEP as u32) as usize,
             _ => STEP,
         };
@@ -414,12 +426,13 @@ impl<'a> QueueScan<'a> {
         let mut cursor = store.tail_cache.cursor();
 
         while self.scanned_units < self.max_units && self.has_more_units() {
-            self.load_units(step, units)?;
+            self.load_units(units_per_load, units)?;
             if self.may_block && matches!(self.request.filter, MessageFilter::All) {
                 self.reserve_output(units, out);
             }
 
             for (index, unit) in units.iter().enumerate() {
+                // Skip a unit that has no record, or whose record is in a log file that is gone.
                 let phy_offset = unit.phy_offset as u64;
                 if unit.is_filler() || !unit.is_written() || phy_offset < self.removed_below {
                     self.advance();
@@ -428,10 +441,12 @@ impl<'a> QueueScan<'a> {
 
                 let size = unit.size as usize;
                 let is_on_disk = phy_offset < self.on_disk_below;
-                if self.limits.reached(&self.result, size, is_on_disk) {
+                if self.limits.would_exceed(&self.result, size, is_on_disk) {
                     return ControlFlow::Break(ScanStop::ResponseFull);
                 }
 
+                // Filter by the tag hash first, because that needs no record. Then copy the record,
+                // from the ring if possible, and apply the rest of the filter.
                 if self.request.filter.matches_tags_code(unit.tags_code) {
                     let record_start = out.len();
                     let copy = match self.copy_from_ring(&mut cursor, unit, out) {
@@ -443,6 +458,8 @@ impl<'a> QueueScan<'a> {
                     self.keep_or_discard(copy, unit, record_start, out);
                 }
 
+                // The last examined record decides whether the consumer is far enough behind for a
+                // slave.
                 self.result.suggest_pulling_from_slave = is_on_disk;
                 self.advance();
                 if self.filters_by_properties {
@@ -467,7 +484,9 @@ impl<'a> QueueScan<'a> {
         self.scanned_units += 1;
     }
 
-    /// Replaces `units` with up to `step` next units, from memory if possible.
+    /// Replaces `units` with up to `step` next units, from memory if possible. Returns `Break` if
+    /// they cannot be loaded, because this read must not block, or the queue's file is unreadable
+    /// or missing.
     #[inline]
     fn load_units(&mut self, step: usize, units: &mut Vec<CqUnit>) -> ControlFlow<ScanStop> {
         let queues = &self.store.queues;
@@ -496,7 +515,8 @@ impl<'a> QueueScan<'a> {
             return ControlFlow::Break(ScanStop::Unreadable);
         }
 
-        // If the queue's file is missing, the consumer continues in the next one.
+        // The queue's file is missing. If this read has no messages to return, tell the consumer to
+        // continue in the next file. Otherwise its next read will arrive at this point.
         if units.is_empty() {
             if self.result.message_count == 0 {
                 self.result.status = GetMessageStatus::OffsetFoundNull;
@@ -509,8 +529,8 @@ impl<'a> QueueScan<'a> {
         ControlFlow::Continue(())
     }
 
-    /// Reserves space for the records of these units. A read from files begins with an empty
-    /// output buffer, which would be copied each time it doubles.
+    /// Reserves space in `out` for the records of these units. A read from files begins with an
+    /// empty output buffer, whose content would otherwise be copied each time the buffer grows.
     #[inline]
     fn reserve_output(&self, units: &[CqUnit], out: &mut BytesMut) {
         let Some(first) = units.first() else {
@@ -527,9 +547,9 @@ impl<'a> QueueScan<'a> {
         out.reserve(max_bytes.min(record_bytes));
     }
 
-    /// Applies a filter by properties to a record where it lies, because most records are rejected
-    /// and need no copy. Returns `None` for other filters, or if `bytes` is only a part of the
-    /// record.
+    /// Applies a filter by properties to a record before it is copied, because most records are
+    /// rejected and need no copy. Returns whether the record matches; `None` for other filters, or
+    /// if `bytes` is only a part of the record.
     #[inline]
     fn filter_in_place(&self, bytes: &[u8], unit: &CqUnit) -> Option<bool> {
         let can_filter = self.filters_by_properties && bytes.len() == unit.size as usize;
@@ -564,8 +584,9 @@ impl<'a> QueueScan<'a> {
         Some(RecordCopy::Found { is_match })
     }
 
-    /// Copies the record of the first of `units` from the log's file. The other units show how far
-    /// to read ahead.
+    /// Copies the record of `units[0]` from the log's file to `out`, unless a filter by properties
+    /// rejects it. The other units show how far to read ahead. Returns `Break` if there is no
+    /// `cold_buffer`, which means that this read must not block, or if the file cannot be read.
     #[inline]
     fn copy_from_file(
         &mut self,
@@ -579,7 +600,8 @@ impl<'a> QueueScan<'a> {
         let unit = units[0];
         let phy_offset = unit.phy_offset as u64;
 
-        // A filter by properties reads far more records than it returns.
+        // Read ahead only as many records as the response has room for. A filter by properties
+        // reads far more records than it returns, so these limits do not apply to it.
         let (max_count, max_bytes) = if self.filters_by_properties {
             (u32::MAX, usize::MAX)
         } else {
@@ -600,6 +622,7 @@ impl<'a> QueueScan<'a> {
             Ok(Some(bytes)) => bytes,
             Ok(None) => return ControlFlow::Continue(RecordCopy::Missing),
             Err(_) => {
+                // If earlier records were found, return them as a success.
                 if self.result.message_count == 0 {
                     self.result.status = GetMessageStatus::ServiceNotAvailable;
                 }
@@ -672,12 +695,16 @@ impl<'a> QueueScan<'a> {
             return NonBlockingGetOutcome::Cold;
         }
 
+        // A filter by properties stopped at its low limits, or at a record on disk, before it
+        // filled the response. Discard its records, and start over with the high limits.
         let has_quick_limits = self.filters_by_properties && !self.may_block;
         if has_quick_limits && stop != Some(ScanStop::ResponseFull) && self.has_more_units() {
             out.truncate(output_start);
             return NonBlockingGetOutcome::Cold;
         }
 
+        // A consumer that is far behind has read old records from disk. Do not let them displace
+        // newer ones in the page cache.
         let has_records = self.first_phy_offset < self.end_phy_offset;
         if self.may_block && self.result.suggest_pulling_from_slave && has_records {
             self.store
@@ -688,14 +715,14 @@ impl<'a> QueueScan<'a> {
 }
 
 /// The limits of one response: those of the request, and those of the store's configuration.
-struct GetMessageTransferLimits {
+struct TransferLimits {
     requested_max_count: u32,
     requested_max_bytes: usize,
     max_bytes_and_count_in_memory: (usize, u32),
     max_bytes_and_count_on_disk: (usize, u32),
 }
 
-impl GetMessageTransferLimits {
+impl TransferLimits {
     fn new(dynamic_config: &DynamicStoreConfig, request: &GetMessageRequest<'_>) -> Self {
         Self {
             requested_max_count: request.max_count,
@@ -705,8 +732,9 @@ impl GetMessageTransferLimits {
         }
     }
 
-    /// Whether the next record exceeds a limit. The first record is always returned.
-    fn reached(&self, result: &GetMessageResult, size: usize, is_on_disk: bool) -> bool {
+    /// Whether adding a record of `size` bytes to `result` would exceed a limit. The first record
+    /// never does, because it is always returned.
+    fn would_exceed(&self, result: &GetMessageResult, size: usize, is_on_disk: bool) -> bool {
         let (count, bytes) = self.remaining(result, is_on_disk);
         result.message_count > 0 && (count == 0 || size > bytes)
     }
@@ -731,7 +759,7 @@ impl GetMessageTransferLimits {
 
 impl GetMessageResult {
     /// A result without messages.
-    fn without(
+    fn empty(
         status: GetMessageStatus,
         next_begin_offset: i64,
         min_offset: i64,

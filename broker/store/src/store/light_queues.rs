@@ -83,9 +83,10 @@ impl MessageStore {
         })
     }
 
-    /// Appends a record that removes light queues when it becomes visible: here, on every copy of
-    /// the log, and in recovery. `queues` are their names and the offsets at which they end. The
-    /// names are added to the properties of `record`, which must belong to [`STATE_TOPIC`].
+    /// Appends a record that removes light queues as soon as it is dispatched, whether by this
+    /// store, by a replica or during recovery. `queues` are their names and the offsets at which
+    /// they end. The names are added to the properties of `record`, which must belong to
+    /// [`STATE_TOPIC`].
     ///
     /// # Errors
     ///
@@ -97,6 +98,8 @@ impl MessageStore {
     ) -> Result<PendingLightQueueRemoval, PutError> {
         debug_assert_eq!(record.queue.topic(), STATE_TOPIC);
 
+        // Put a property with the names in front of the others, in the stored form
+        // `name 0x01 value 0x02`.
         let names: Vec<&str> = queues.iter().map(|(name, _)| &**name).collect();
         let property = format!("{REMOVED_NAMES}\u{1}{}\u{2}", names.join(","));
         let properties = [property.as_bytes(), record.properties].concat();
@@ -110,6 +113,7 @@ impl MessageStore {
             .map(|(name, end)| (self.queues.light_queue_index.get(name), *end))
             .collect();
 
+        // Encode the record, and have it dispatched to each of the queues as a removal.
         self.check_writable(AppendPriority::FollowUp, || properties.len())?;
         let mut encoded = SmallVec::new();
         self.encode(&messages, usize::MAX, &mut encoded)?;
@@ -118,6 +122,8 @@ impl MessageStore {
             .map(|(queue, _)| Arc::clone(queue));
         encoded[0].lmq_dispatch = Some(RecordLmqDispatchPlan::removal(&properties, handles));
 
+        // Check under the append lock that each queue still ends where the caller saw it end.
+        // Otherwise a new message would be removed, too.
         let appended = self.append_encoded(&messages, &mut encoded, || {
             if queues_with_end_offset
                 .iter()
@@ -130,7 +136,6 @@ impl MessageStore {
         })?;
         Ok(PendingLightQueueRemoval {
             queues_with_end_offset,
-
             removal_end_phy_offset: appended.end_phy_offset,
         })
     }
@@ -146,8 +151,9 @@ impl MessageStore {
         }
     }
 
-    /// Removes the light queue named `topic`, or the lite queues of the parent `topic`, which was
-    /// deleted at this position of the log. Queues that began after that position stay.
+    /// Removes the light queue named `topic`, and the lite queues whose parent is `topic`.
+    /// `position` is where the log ended when the topic was deleted; queues that began after that
+    /// position stay.
     ///
     /// # Errors
     ///
@@ -161,7 +167,7 @@ impl MessageStore {
             self.change_light_queues(|| {
                 for (queue, _) in page
                     .iter()
-                    .filter(|(q, _)| !light_index.began_from(q, position))
+                    .filter(|(q, _)| !light_index.starts_at_or_after(q, position))
                 {
                     light_index.restart(queue, 0, 0);
                 }
@@ -170,6 +176,9 @@ impl MessageStore {
 
         let queue_of_that_name = light_index.info(topic).map(|info| (topic.to_owned(), info));
         remove(Vec::from_iter(queue_of_that_name))?;
+
+        // The parent `""` stands for all light queues that belong to no lite topic, and these must
+        // stay.
         if !topic.is_empty() {
             self.light_queue_pages(topic).try_for_each(remove)?;
         }
@@ -177,8 +186,8 @@ impl MessageStore {
     }
 
     /// Makes a light queue without messages continue at `end`, where it ended in another store, or
-    /// removes it if `end` is 0. A store that began in the middle of the log cannot know queues
-    /// whose messages have all expired.
+    /// removes the queue if `end` is 0. This is needed because a store that began in the middle of
+    /// the log cannot know the queues whose messages have all expired.
     ///
     /// # Errors
     ///

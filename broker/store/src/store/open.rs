@@ -72,9 +72,9 @@ impl MessageStore {
         self.was_log_replaced
     }
 
-    /// If the log may have lost records that consumers have read, returns where it ended when that
-    /// was noticed. The store notices a power cut, a restored backup and a replaced log. The mark
-    /// survives restarts, until [`Self::clear_lost_tail`] is called.
+    /// If the log may have lost records that consumers have read, returns where the log ended when
+    /// that was noticed. The store notices a power cut, a restored backup and a replaced log. The
+    /// mark survives restarts, until [`Self::clear_lost_tail`] is called.
     pub fn lost_tail(&self) -> Option<u64> {
         self.lost_tail.get()
     }
@@ -100,6 +100,8 @@ impl RecoveredStoreComponents {
         let root = &config.root;
         let store_dir_lock = lock_and_check(config)?;
 
+        // Find out how the previous process ended. If one of its writes or syncs failed, the page
+        // cache may show data that is not on disk.
         let (flush_state_file, flush_state) = CommitLogFlushStateFile::open(root)?;
         let io_failed = flush_state.is_some_and(|state| state.io_failed);
         let was_clean = !abort_file(config).exists() && !io_failed;
@@ -110,8 +112,10 @@ impl RecoveredStoreComponents {
         let (log, compaction_point) = open_log(config, disk)?;
         let queues = open_queues(config, disk, &log)?;
 
-        // Every broker writes a checkpoint, and no backup contains one, so a log without it was
-        // restored. The marker is set before that file is created.
+        // Every broker writes the file `checkpoint`, and no backup contains it. So a log without
+        // that file was restored, and may lack its tail. Set the marker before the file is created
+        // below, so that a crash cannot hide this. The marker gets its real position after the
+        // recovery.
         let lost_tail = LostTailMarker::open(root)?;
         if log.last_end() > 0 && !root.join("checkpoint").exists() {
             lost_tail.set(0);
@@ -120,10 +124,11 @@ impl RecoveredStoreComponents {
         let (checkpoint_files, saved_checkpoint, mut saved_offsets) =
             StoreCheckpointFiles::open(root)?;
         if io_failed && let Some(offsets) = &mut saved_offsets {
-            // Treat this like a power cut: data that was not synced may be missing, although the
-            // machine kept running.
+            // Treat the I/O failure like a power cut, by forgetting the boot id: data that was not
+            // synced may be missing, although the machine kept running.
             offsets.os_boot_id = [0; 16];
         }
+
         let previous_run = PreviousStoreRunState::inspect(
             config,
             &log,
@@ -133,6 +138,7 @@ impl RecoveredStoreComponents {
         );
         let index = open_index(config, disk, clock, &previous_run)?;
 
+        // Find the end of the log, and make queues and index match it.
         let previous_stop = PreviousStop {
             was_clean,
             flushed_offset: match flush_state {
@@ -151,6 +157,8 @@ impl RecoveredStoreComponents {
         )?;
         let end = recovery_result.end_phy_offset;
 
+        // A replaced log may lack records that consumers have read, just like a log after a power
+        // cut. In both cases, and if the marker is already set, note in it where the log ends now.
         let last_shutdown = if recovery_result.was_log_replaced {
             LastShutdown::PowerLost
         } else {
@@ -160,13 +168,18 @@ impl RecoveredStoreComponents {
             lost_tail.set(end);
         }
 
-        // If the import fails, the light queues' files stay, and the next start tries again.
+        // Move the light queues of Apache's broker into their index. If the disk is too full for
+        // that, their files stay, and the next start tries again.
         recovery::ignore_disk_full(queues.import_light_queues(clock.now_ms()))?;
+
+        // After an unclean stop, the next sync must include the queue files that the previous
+        // process wrote.
         if !was_clean {
             queues.mark_all_unsynced();
         }
 
-        // After an I/O failure, the unsynced end of the log is written again and synced right away.
+        // Find out how far the log is on disk. After an I/O failure, the rest is written again and
+        // synced right away.
         let mut flushed_offset = certainly_flushed_offset(was_clean, flush_state, end, config)
             .max(log.min_offset().min(end));
         flush_state_file.begin(flushed_offset)?;
@@ -174,6 +187,9 @@ impl RecoveredStoreComponents {
             log.rewrite_and_sync(flushed_offset, end)?;
             flushed_offset = end;
         }
+
+        // If a process died on this boot of the machine, the first flush must write its unsynced
+        // data again, up to `end`. 0 means that there is no such data.
         let previous_run_end_phy_offset = if was_clean || flush_state.is_none() {
             0
         } else {
@@ -184,6 +200,8 @@ impl RecoveredStoreComponents {
             Some(point) => Some(RaftFramePositionIndex::open(log.clone(), point, end)?),
             None => None,
         };
+
+        // Save the results of the recovery, and mark the store as running.
         let checkpoint = persist_recovery(
             &checkpoint_files,
             &recovery_result,
@@ -225,7 +243,7 @@ fn lock_and_check(config: &StoreConfig) -> Result<StoreDirLock, StoreError> {
     fs::create_dir_all(root).map_err(|e| StoreError::io("create", root, e))?;
     let mut store_dir_lock = lock(root)?;
     MessageStore::check(config)?;
-    store_dir_lock.include_log(&config.commit_log_dir())?;
+    store_dir_lock.lock_log_dir(&config.commit_log_dir())?;
     Ok(store_dir_lock)
 }
 
@@ -327,9 +345,9 @@ fn mark_running(
     disk: &dyn Disk,
     last_shutdown: LastShutdown,
 ) -> Result<(), StoreError> {
-    // After a power loss, other brokers must first be informed that messages may be missing. If
-    // this process dies before that, the next one must not mistake the stop for a harmless one, so
-    // no boot id is saved.
+    // After a power loss, other brokers must first be informed that messages may be missing. So
+    // save no boot id: if this process is killed before it has informed them, the next one then
+    // assumes a power loss again, and not a harmless kill.
     let boot = match last_shutdown {
         LastShutdown::PowerLost => None,
         LastShutdown::Clean | LastShutdown::Killed => Some(boot_id()),
@@ -394,7 +412,8 @@ impl PreviousStoreRunState {
     }
 
     pub(super) fn last_shutdown(&self) -> LastShutdown {
-        // Slaves or other members may still have the missing messages.
+        // Report missing log files like a power loss, even after a clean stop, because slaves or
+        // other members may still have the missing messages.
         if self.are_last_segments_missing {
             return LastShutdown::PowerLost;
         }
@@ -405,7 +424,9 @@ impl PreviousStoreRunState {
         let saved_in_this_boot = self
             .saved_offsets
             .is_some_and(|offsets| offsets.is_same_boot);
-        // A process that died shortly after its start has not saved any offsets yet.
+        // The process was only killed if the machine has not been rebooted since. The saved offsets
+        // show that. A process that died shortly after its start has not saved any, but the file
+        // `abort` shows when it started.
         if saved_in_this_boot || (self.started_since_os_boot && !self.io_failed) {
             LastShutdown::Killed
         } else {
@@ -427,8 +448,10 @@ impl PreviousStoreRunState {
     }
 }
 
-/// The position up to which the log is certainly on disk. After a crash, the log's end may exist
-/// only in the page cache, and the first flush syncs it.
+/// The position up to which the log, which ends at `end`, is certainly on disk. After a crash, the
+/// last part of the log may exist only in the page cache, until the first flush syncs it.
+/// `flush_state` is what the previous process recorded; `None` after a reboot, or if another broker
+/// was the last to run.
 fn certainly_flushed_offset(
     was_clean: bool,
     flush_state: Option<SavedCommitLogFlushState>,
@@ -441,6 +464,7 @@ fn certainly_flushed_offset(
 
     let is_raft_log = config.raft_log.is_some();
     match flush_state {
+        // A Raft log relies only on what was recorded as synced.
         Some(state) if is_raft_log => state.flushed_offset.min(end),
         // If more seems unsynced than one of our processes can leave, another broker has written to
         // this log since, and only the last part may be unsynced.
@@ -451,9 +475,10 @@ fn certainly_flushed_offset(
                 .max(end.saturating_sub(max_unflushed_bytes))
                 .min(end)
         }
-        // In a dledger group, an entry must not be counted as stored if a power cut could still
-        // remove it.
+        // Nothing is recorded. In a dledger group, an entry must not be counted as stored if a
+        // power cut could still remove it, so all of the log has to be synced.
         None if is_raft_log => 0,
+        // In a plain log, assume that only a recent part can be unsynced.
         None => end.saturating_sub(config.max_unflushed_bytes / 2),
     }
 }
@@ -467,8 +492,8 @@ pub(super) fn persist_recovery(
     config: &StoreConfig,
 ) -> Result<StoreCheckpoint, StoreError> {
     if recovered.queues_rebuilt {
-        // The queues were rebuilt and are not on disk yet. A timestamp of 0 tells that to a Java
-        // broker, too.
+        // The queues were rebuilt and are not on disk yet. Resetting their timestamp to 0 tells
+        // that to a Java broker, too. The offsets that are written along with it are empty.
         checkpoint.logics_msg_timestamp = 0;
         let offsets = CrashRecoveryCheckpoint {
             checkpoint,

@@ -34,8 +34,9 @@ fn is_unit_of(unit: CqUnit, record: &StoredRecord<'_>) -> bool {
 }
 
 impl MessageStore {
-    /// Whether the record of a queue's unit is visible to consumers. A record enters its queue
-    /// shortly before it becomes visible, and the arrival listeners are called afterwards.
+    /// Whether the record of a queue's unit is visible to consumers. A unit can be in its queue
+    /// without being visible yet, because it is added shortly before the confirm offset rises. The
+    /// arrival listeners are called after both steps.
     pub fn is_visible(&self, phy_offset: u64, size: u32) -> bool {
         // A filler unit only closes a gap in a queue, so there is no record to wait for.
         let is_filler = u64::from(size) > self.log.segment_size();
@@ -60,6 +61,8 @@ impl MessageStore {
 
         let mut remaining = locations;
         while let Some(&(group_start, _)) = remaining.first() {
+            // Read the next group of neighbouring records with one call, including the gaps between
+            // them.
             let (count, group_end) = self.leading_neighbours(remaining, group_start);
             let group_len = group_end - group_start;
             let out_start = out.len();
@@ -68,13 +71,15 @@ impl MessageStore {
                 && group_len <= self.log.segment_size();
             let is_read = is_in_log && self.read_log(group_start, group_len as usize, out).is_ok();
 
+            // Find each record of the group in the bytes that were read.
             for &(position, size) in &remaining[..count] {
                 let record_start = out_start + (position - group_start) as usize;
                 let range = record_start..record_start + size as usize;
                 if is_read && record::is_valid(&out[range.clone()], position) {
                     ranges.push(Some(range));
                 } else {
-                    // A damaged or missing record must not affect the others, so try each alone.
+                    // The group could not be read, or this record is damaged. One bad record must
+                    // not affect the others, so read this one alone.
                     ranges.push(self.read_single_record(position, size, out)?);
                 }
             }
@@ -120,8 +125,9 @@ impl MessageStore {
         Ok(Some(record_start..out.len()))
     }
 
-    /// The visible record at `phy_offset`, which may be any number, for example from a client. Only
-    /// a record that its queue lists at this position is returned. May read from disk.
+    /// The visible record at `phy_offset`, which may be any number, for example from a client. To
+    /// exclude bytes that only look like a record, the record's queue must list it at this
+    /// position. May read from disk.
     ///
     /// # Errors
     ///
@@ -268,8 +274,8 @@ impl MessageStore {
         self.query_below(topic, key, max, (begin, end), u64::MAX)
     }
 
-    /// Like [`MessageStore::query`], but only for the records below the log position `below`. This
-    /// gives the next page of a query.
+    /// Like [`MessageStore::query`], but only for the records below the log position `below`. To
+    /// get the next page of a query, pass the position of the oldest record of the previous page.
     ///
     /// # Errors
     ///
@@ -286,14 +292,15 @@ impl MessageStore {
             return Ok(QueryMessageResult::default());
         };
 
+        // The index has the Java hash of `topic#key`.
         let hash = record::index_hash(record::java_hash(record::java_hash(0, topic), "#"), key);
         let max = max.min(MAX_QUERY);
         let phy_offsets = index
             .query(hash, max, begin, end, below)
             .map_err(|error| self.log.read_error_logger.of_index(&error))?;
 
-        // The index contains only hashes and whole seconds. Remove records that do not match
-        // exactly.
+        // The index contains only hashes and whole seconds, so check each record's topic and exact
+        // time. The key is not compared.
         let is_match = |record: &Bytes| {
             StoredRecord::parse(record, false)
                 .is_some_and(|r| r.topic == topic && (begin..=end).contains(&r.store_timestamp))
@@ -305,6 +312,8 @@ impl MessageStore {
             let Some(record) = self.record_at_known(phy_offset)?.filter(is_match) else {
                 continue;
             };
+
+            // Stop at the limit of bytes, except that a single record may exceed it.
             total_bytes += record.len();
             if total_bytes > MAX_QUERY_BYTES.max(record.len()) {
                 break;
@@ -319,8 +328,8 @@ impl MessageStore {
         })
     }
 
-    /// Store timestamp of the first readable record at or after a queue offset. `None` if it is
-    /// before the start of the log.
+    /// Store timestamp of the first readable record at or after a queue offset. `None` if the
+    /// search arrives at a record before the start of the log, or finds no readable record.
     fn store_time_from(
         &self,
         queue: &ConsumeQueue,
@@ -334,12 +343,12 @@ impl MessageStore {
             self.read_units(queue, queue_offset, STEP, &mut units)?;
 
             for unit in units.iter().filter(|unit| !unit.is_filler()) {
-                let Some(mut phy_offset) = u64::try_from(unit.phy_offset)
-                    .ok()
-                    .filter(|position| *position >= self.min_phy_offset())
-                else {
+                let Ok(mut phy_offset) = u64::try_from(unit.phy_offset) else {
                     return Ok(None);
                 };
+                if phy_offset < self.min_phy_offset() {
+                    return Ok(None);
+                }
 
                 // For a record in a lost file, use the first record of the next file that exists.
                 while self.log.is_lost(phy_offset) {
@@ -351,6 +360,9 @@ impl MessageStore {
                     return Ok(time);
                 }
             }
+
+            // A missing or damaged part of the queue gives no units, and is skipped one offset at a
+            // time.
             queue_offset += units.len().max(1) as i64;
         }
         Ok(None)
@@ -367,8 +379,8 @@ impl MessageStore {
         Ok(record::store_timestamp(&head))
     }
 
-    /// Finds a queue offset by time. Returns 0 if the queue is unknown or empty. May read from
-    /// disk.
+    /// Finds a queue offset by store time; `boundary` says on which side of `timestamp`. Returns 0
+    /// if the queue is unknown or empty. May read from disk.
     ///
     /// # Errors
     ///
@@ -389,8 +401,9 @@ impl MessageStore {
             return Ok(0);
         }
 
-        // Binary search. Records before the start of the log are treated as old, and a lost record
-        // gets the time of the next one.
+        // A binary search for the first offset whose time does not satisfy `is_earlier`. Records
+        // before the start of the log are treated as earlier, and a lost record gets the time of
+        // the next one.
         let first_offset_not = |is_earlier: &dyn Fn(i64) -> bool| {
             partition(min, max, |offset| {
                 Ok(self.store_time_from(&queue, offset)?.is_none_or(is_earlier))
@@ -407,9 +420,10 @@ impl MessageStore {
         *self.last_promotion.lock() = Some((self.appended_offset(), self.clock.monotonic()));
     }
 
-    /// Notes that a topic was deleted. If it is created again, running consumers have offsets past
-    /// the end of its new queues, just as after a failover. If this broker was promoted shortly
-    /// before, the log position of that promotion is kept.
+    /// Notes that a topic was deleted, which is treated like a promotion: if the topic is created
+    /// again, running consumers have offsets past the end of its new queues, just as after a
+    /// failover. If this broker was promoted shortly before, the log position of that promotion is
+    /// kept.
     pub(crate) fn record_topic_deletion(&self) {
         let now = self.clock.monotonic();
         let mut promotion = self.last_promotion.lock();
@@ -424,8 +438,9 @@ impl MessageStore {
     /// topic was deleted. May read from disk.
     ///
     /// A consumer whose offset is past the end of the queue has read messages that are now lost,
-    /// but none from the returned offset on. Returns `None` if the promotion or deletion was long
-    /// ago, because such a consumer offset then has another cause.
+    /// but has read none from the returned offset on, so it should continue there. Returns `None`
+    /// if there was no recent promotion or deletion, because such a consumer offset then has
+    /// another cause.
     ///
     /// # Errors
     ///

@@ -47,8 +47,9 @@ impl MessageStore {
 
     /// Index and term of the entry before the first one, and the position of the first one.
     ///
-    /// Both are from the same moment, even while retention deletes a file. Otherwise another member
-    /// that begins its log there would wait for entries at positions that do not exist.
+    /// Both values are from the same moment, even while retention deletes a file. If they did not
+    /// match, another member that begins its log with them would wait for entries at positions that
+    /// do not exist.
     pub fn log_start(&self) -> (RaftEntryId, u64) {
         self.raft_frame_index
             .as_ref()
@@ -113,7 +114,8 @@ impl MessageStore {
     }
 
     /// Opens the gate: `append` creates entries of this term from now on. All existing entries must
-    /// be committed and in their queues, because the next queue offsets follow them.
+    /// be committed and in their queues, because the queue offsets of new messages continue after
+    /// theirs.
     ///
     /// # Errors
     ///
@@ -135,8 +137,8 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Closes the gate, so that `append` is refused. Returns the last entry. Only the caller can
-    /// add entries after it.
+    /// Closes the gate, so that `append` is refused. Returns the last entry, which stays the last
+    /// one until the caller adds another.
     pub fn close_gate(&self) -> RaftEntryId {
         let mut state = self.append_state.lock();
         state.leader_term = None;
@@ -180,6 +182,8 @@ impl MessageStore {
                 "the log is open for appends of the leader".to_owned(),
             ));
         }
+
+        // A position in this field means that the store already dispatches from the log.
         if self.reput_from_offset.load(Ordering::Acquire) != u64::MAX {
             return Ok(());
         }
@@ -199,6 +203,7 @@ impl MessageStore {
             self.queues.sync_next_offset(&arrival.queue);
         }
 
+        // The forgotten messages will be read back from the log once they are committed.
         self.reput_from_offset
             .store(self.confirm_offset(), Ordering::Release);
         Ok(())
@@ -275,6 +280,9 @@ impl MessageStore {
         let frame_len = self.checked_frame_len(FRAME_HEADER + body.len())?;
 
         let mut state = self.append_state.lock();
+
+        // Leave room for padding, too, in case the frame has to start a new segment. The padding is
+        // at most as long as the frame and a blank record.
         self.check_ring_capacity(
             state.tail_cache_writer.next_phy_offset,
             2 * frame_len + END_FILE_MIN_BLANK,
@@ -313,7 +321,8 @@ impl MessageStore {
     }
 
     /// Appends a frame that was received from the leader, at the same position as in the leader's
-    /// log. Call [`MessageStore::drive`] afterwards.
+    /// log. `bytes` is the whole frame, and `frame` its parsed header. Call [`MessageStore::drive`]
+    /// afterwards.
     ///
     /// # Errors
     ///
@@ -330,6 +339,8 @@ impl MessageStore {
             end,
         };
 
+        // Accept only an intact frame that is the next entry, and only as a follower: with the gate
+        // closed, and dispatching from the log.
         let last_entry = frame_index.last();
         let continues_log = frame.index == last_entry.index + 1 && frame.term >= last_entry.term;
         let is_following = state.leader_term.is_none()
@@ -337,11 +348,13 @@ impl MessageStore {
         if !frame.verify(bytes) || !continues_log || !is_following {
             return Err(wrong_position);
         }
-        // The leader starts a new file under the same condition as we do.
+        // The frame must also be where this member would put it, because all members start a new
+        // segment under the same condition.
         if frame.phy_offset != next_frame_position(&state, frame_len) {
             return Err(wrong_position);
         }
 
+        // Leave room for padding, too, which is at most as long as the frame and a blank record.
         self.check_ring_capacity(end, 2 * frame_len + END_FILE_MIN_BLANK)?;
         self.roll(&mut state, frame_len);
         self.tail_cache.push(&mut state.tail_cache_writer, bytes);
@@ -379,6 +392,8 @@ impl MessageStore {
     ///
     /// If the entry is committed or already deleted, the gate is open, or on an I/O error.
     pub fn truncate_from(&self, index: u64) -> Result<(), StoreError> {
+        // An entry past the end of the log needs no removal. Any other missing entry was deleted by
+        // retention.
         let Some(frame) = self.frame(index)? else {
             return if index > self.last_entry().index {
                 Ok(())
@@ -392,15 +407,18 @@ impl MessageStore {
             return Err(StoreError::Invalid(format!("entry {index} is committed")));
         }
 
+        // Forget the messages that wait for dispatch, because some of them are about to be removed.
         self.follow_log()?;
 
-        // Also remove padding after the previous entry. The position of the next frame must depend
-        // only on that entry, or the members' logs would differ.
+        // Cut at the end of the previous entry, which also removes any padding after it, unless the
+        // padding is already confirmed. The position of the next frame must depend only on the
+        // previous entry, or the members' logs would differ.
         let cut_position = match self.entry_end(index - 1)? {
             Some(end) if end >= self.confirm_offset() => end,
             _ => frame.phy_offset,
         };
-        if !self.truncate_unconfirmed(cut_position)? {
+        let were_files_truncated = self.truncate_unconfirmed(cut_position)?;
+        if !were_files_truncated {
             return Ok(());
         }
 
@@ -414,15 +432,16 @@ impl MessageStore {
         sync_result
             .and_then(|()| self.log.sync_directory())
             .map_err(|e| {
-                // Linux reports a failed write only once, so the next sync would succeed wrongly.
+                // Fail the store: Linux reports a failed write only once, so a retry of the sync
+                // would wrongly succeed.
                 self.poison(format!("sync {}: {e}", dir.display()));
                 StoreError::sync(dir, e)
             })
     }
 
-    /// Truncates the log at `position`. No record after it is visible, so queues and index need no
-    /// change. Returns whether files were truncated; data that was not written yet is only removed
-    /// from memory.
+    /// Truncates the log at `position`, which must not be below the confirm offset. The removed
+    /// records are therefore not in queues and index, and these need no change. Returns whether
+    /// files were truncated; data that was not written yet is only removed from memory.
     fn truncate_unconfirmed(&self, position: u64) -> Result<bool, StoreError> {
         let _flushing = self.flush_lock.lock();
         let _writer = self.writer.lock();
@@ -431,6 +450,8 @@ impl MessageStore {
             return Err(NotWritableReason::Poisoned(reason).into());
         }
 
+        // If written bytes are removed, their part of the file no longer counts as synced, as
+        // written by the previous process, or as prepared.
         let affects_files = position < self.written_offset();
         if affects_files {
             self.flush_state_file.record_truncation(position)?;
@@ -440,6 +461,8 @@ impl MessageStore {
                 .fetch_min(position, Ordering::Relaxed);
         }
 
+        // Remove the entries from the index of frames, move the positions back, and then cut the
+        // ring and the files.
         self.frame_index()?
             .truncate_to(position, |frame_position| self.header_at(frame_position))?;
 

@@ -10,25 +10,27 @@ use crate::recovery::ignore_disk_full;
 const TRUNCATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl MessageStore {
-    /// Truncates the log at `position`, which must be the border of a record. Queues and index are
-    /// truncated too.
+    /// Truncates the log at `position`, which must be a record boundary. Queues and index are
+    /// truncated too, and new offsets are saved.
     ///
     /// # Errors
     ///
     /// If `position` is invalid, pending writes time out, or the store or a file operation fails.
     pub fn truncate_to(&self, position: u64) -> Result<(), StoreError> {
-        // The remaining bytes must be in the files, because the ring will be emptied.
+        // First write and sync the bytes that stay in the log, because the ring will be emptied.
         self.write_before_truncation(position)?;
         self.flush_all_written();
 
-        // A lack of descriptors rejects the truncation before it begins. Once it has begun, it
-        // waits for descriptors.
+        // Load all queues now, so that a lack of file descriptors rejects the truncation before
+        // anything has changed. Once the truncation has begun, it has to wait for descriptors
+        // instead. Other errors recur below, where the queues are truncated.
         if let Err(error) = self.queues.load_all()
             && error.is_descriptor_shortage()
         {
             return Err(error);
         }
 
+        // Stop all syncing, saving, writing and appending.
         let _flushing = self.flush_lock.lock();
         let mut checkpoint = self.checkpoint.lock();
         let mut writer = self.writer.lock();
@@ -51,6 +53,8 @@ impl MessageStore {
             ignore_disk_full(index.write())?;
         }
 
+        // Tell readers that a truncation begins, and drop the messages that wait for dispatch,
+        // except for written ones that stay in the log.
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
         state.messages_to_dispatch.clear();
         writer.dispatch_batch.clear();
@@ -65,8 +69,8 @@ impl MessageStore {
             Ok(last_record) => last_record.unwrap_or(u64::MAX),
             Err(error) if error.is_disk_full() => return Err(error),
             Err(error) => {
-                // Only some queues are truncated. Watermark listeners must not run under the append
-                // lock.
+                // Only some queues are truncated, so the store must fail. `poison` calls the
+                // watermark listeners, which must not run under the append lock.
                 drop(state);
                 self.poison(format!("truncate: {}", error_chain(&error)));
                 return Err(error);
@@ -79,8 +83,8 @@ impl MessageStore {
         self.flush_state_file.record_truncation(position)?;
         writer.last_record_phy_offset = last_record;
         self.truncate_commit_log(&mut state, position)?;
-        // Count again, because a reader that loaded the count during the truncation may also have
-        // read removed records.
+        // Increment the count again, because a reader that loaded it during the truncation may also
+        // have read removed records.
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
 
         self.reset_saved_offsets(&mut checkpoint, last_record)
@@ -112,6 +116,7 @@ impl MessageStore {
         state: &mut CommitLogAppendState,
         position: u64,
     ) -> Result<(), StoreError> {
+        // Nothing past `position` needs to be written again for the previous process.
         self.previous_run_end_phy_offset
             .fetch_min(position, Ordering::AcqRel);
 
@@ -126,10 +131,14 @@ impl MessageStore {
             watermark.fetch_min(position, Ordering::AcqRel);
         }
         self.debug_check();
+
+        // `u64::MAX` means that the store does not dispatch from the log, and must be kept.
         if self.reput_from_offset.load(Ordering::Acquire) != u64::MAX {
             self.reput_from_offset.fetch_min(position, Ordering::AcqRel);
         }
 
+        // In a Raft log, remove the entries from the index of frames while their headers can still
+        // be read.
         if let Some(frames) = &self.raft_frame_index {
             frames.truncate_to(position, |frame_position| {
                 let mut header = Vec::new();
@@ -138,6 +147,7 @@ impl MessageStore {
             })?;
         }
 
+        // Continue with an empty ring at `position`.
         state.tail_cache_writer = self.tail_cache.reset(position);
         state.segment_end_phy_offset =
             position - position % self.log.segment_size() + self.log.segment_size();
@@ -153,6 +163,8 @@ impl MessageStore {
         checkpoint: &mut CheckpointWriter,
         last_record_phy_offset: u64,
     ) -> Result<(), StoreError> {
+        // The truncation has changed the queues' files, so no part of them is known to be synced
+        // any more. That also resets their timestamp (`logics_msg_timestamp`) below.
         checkpoint.dispatch_synced_phy_offset = 0;
 
         let offsets = &mut checkpoint.recovery_checkpoint;
@@ -184,17 +196,17 @@ impl MessageStore {
     /// If the log is not empty, `position` is not a valid start, or on an I/O error.
     pub fn start_at(&self, position: u64) -> Result<(), StoreError> {
         let _resetting = self.commit_log_reset_lock.lock();
-        // The queues of a former log end too early. Load them all, because only loaded queues get
-        // their end corrected.
+        // Queues that remain from a former log end too early. Load them all, because
+        // `set_queue_end_lazily`, which corrects their ends afterwards, trusts unloaded queues.
         self.queues.load_all()?;
 
         let _flushing = self.flush_lock.lock();
         let _writer = self.writer.lock();
         let mut state = self.append_state.lock();
 
-        if self.log.last_end() > self.log.min_offset()
-            && state.tail_cache_writer.next_phy_offset != self.log.min_offset()
-        {
+        let has_content_in_files = self.log.last_end() > self.log.min_offset();
+        let ends_at_its_start = state.tail_cache_writer.next_phy_offset == self.log.min_offset();
+        if has_content_in_files && !ends_at_its_start {
             return Err(StoreError::Invalid(format!(
                 "the log holds {}..{}",
                 self.log.min_offset(),
@@ -208,11 +220,14 @@ impl MessageStore {
             )));
         }
 
+        // Tell readers that positions change their meaning. If the log moves back, records that had
+        // expired will arrive again, so the queues must forget them.
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
         if position < self.log.min_offset() {
             self.queues.rewind_to(position)?;
         }
 
+        // Replace the log's files with an empty one at `position`.
         self.flush_state_file.begin(position)?;
         self.previous_run_end_phy_offset.store(0, Ordering::Release);
         self.log.clear(position)?;
@@ -221,6 +236,7 @@ impl MessageStore {
         let _ = self.log.ensure(position);
         self.queues.light_queue_index.clear()?;
 
+        // Move all positions, and the ring, to the new start.
         for watermark in [
             &self.confirm_offset,
             &self.requested_confirm_offset,
@@ -246,8 +262,9 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Reads raw bytes from `position` up to `written`, but not beyond the end of the segment.
-    /// Padding is read as zeros. Returns how many bytes were appended to `out`.
+    /// Appends to `out` up to `max` raw bytes of the log from `position` on, but nothing beyond the
+    /// written offset or the end of the segment. Padding is read as zeros. Returns the number of
+    /// bytes.
     ///
     /// # Errors
     ///
@@ -272,7 +289,8 @@ impl MessageStore {
         Ok(len)
     }
 
-    /// Reads exactly `len` bytes from the ring or from a file.
+    /// Appends exactly `len` bytes of the log, from `position` on, to `out`. They come from the
+    /// ring if it has all of them, and otherwise from a file.
     pub(crate) fn read_log(
         &self,
         position: u64,
@@ -290,6 +308,7 @@ impl MessageStore {
             return Ok(());
         }
 
+        // The ring may have provided a part of the bytes. Replace that part, too.
         out.truncate(start);
         out.resize(start + len, 0);
         let read_len = self
@@ -313,8 +332,8 @@ impl MessageStore {
         self.set_confirm(ConfirmMode::External);
     }
 
-    /// Keeps earlier calls of [`MessageStore::advance_confirm`] from making records visible that
-    /// are appended from now on. Returns the end of the log.
+    /// Ensures that records which are appended from now on do not become visible because of an
+    /// earlier call of [`MessageStore::advance_confirm`]. Returns the end of the log.
     pub fn hold_confirm(&self) -> u64 {
         let state = self.append_state.lock();
         let end = state.tail_cache_writer.next_phy_offset;
@@ -333,7 +352,8 @@ impl MessageStore {
         let written = self.written_offset();
         Ok(match self.record_ranges(confirm, written)?.last() {
             None => confirm,
-            // A blank record is complete with its padding.
+            // The last range is a blank record, which is complete only once the padding up to the
+            // end of the segment is written.
             Some(&(start, end)) if end - start == END_FILE_MIN_BLANK => {
                 let padded = end.next_multiple_of(self.log.segment_size());
                 if padded <= written { padded } else { start }
@@ -347,7 +367,7 @@ impl MessageStore {
         self.truncation_count.load(Ordering::Acquire)
     }
 
-    /// Start of the first missing file between two others.
+    /// Start of the first log file that is missing although earlier and later files exist.
     pub fn first_missing(&self) -> Option<u64> {
         self.log
             .missing()
@@ -378,9 +398,10 @@ impl MessageStore {
         }
     }
 
-    /// Returns start and end of each record in `from..to`. A record must start at `from`. The range
-    /// of a blank record covers only its first eight bytes, and the next record then starts in the
-    /// next segment. Reads from disk, so it may block.
+    /// Returns start and end of each complete record in `from..to`, up to the first invalid bytes.
+    /// A record must start at `from`. The range of a blank record covers only its first eight
+    /// bytes, and the next record then starts in the next segment. Reads from disk, so it may
+    /// block.
     ///
     /// # Errors
     ///
@@ -389,11 +410,14 @@ impl MessageStore {
         const BLOCK: usize = 1 << 20;
         let to = to.min(self.written_offset());
         let segment_size = self.log.segment_size();
+
+        // The log is read in blocks; `block` holds its bytes from `block_start` on.
         let mut ranges = Vec::new();
         let mut position = from;
         let mut block = Vec::new();
         let mut block_start = from;
 
+        // Each record begins with its size and a magic code, which take `END_FILE_MIN_BLANK` bytes.
         while position + END_FILE_MIN_BLANK <= to {
             // Read the next block if the current one lacks the record's size and magic code.
             if position < block_start

@@ -14,7 +14,7 @@ use crate::put::AppendPriority;
 use crate::store::MessageStore;
 
 /// No append may use the last bytes of the disk, which are kept for queues and metadata files. On a
-/// small disk, 1 % is kept instead.
+/// small disk, 1 % of its size is kept instead.
 const SPARE_BYTES: u64 = 8 << 20;
 
 fn modified_ms(path: &Path) -> io::Result<i64> {
@@ -33,9 +33,9 @@ enum SegmentDeletionReason {
 }
 
 impl MessageStore {
-    /// The usage of the disk that contains `path`, or zeros if it cannot be measured. As upstream
-    /// (`UtilAll.getDiskPartitionSpaceUsedPercent`), such a failure is logged, and neither rejects
-    /// messages nor deletes any.
+    /// The usage of the disk that contains `path`, or zeros if it cannot be measured. As in
+    /// upstream (`UtilAll.getDiskPartitionSpaceUsedPercent`), a failed measurement is only logged:
+    /// the zeros cause no message to be rejected or deleted.
     pub(crate) fn disk_usage(&self, path: &Path) -> DiskUsage {
         self.disk.usage(path).unwrap_or_else(|error| {
             self.disk_usage_error_logger.of_disk_usage(path, &error);
@@ -92,7 +92,8 @@ impl MessageStore {
             && !self.is_write_postponed.load(Ordering::Acquire)
     }
 
-    /// Refuses producers above `diskSpaceWarningLevelRatio`, and accepts them again below.
+    /// Pauses writes if the disk is fuller than `diskSpaceWarningLevelRatio`. Otherwise ends any
+    /// pause, provided that all appended records have been written.
     pub(crate) fn check_disk(&self) {
         let limit = self.dynamic_config.warning_level_percent();
         let percent = self.disk_percent();
@@ -106,7 +107,7 @@ impl MessageStore {
             tracing::error!(text, "writes are refused");
             self.pause_writes(NotWritableReason::DiskFull(text));
         } else if self.written_offset() >= self.appended_offset() {
-            // After a failed write, only a successful one ends the pause.
+            // All appended records are written, so a write that had failed has now succeeded.
             match *self.pause_reason.lock() {
                 NotWritableReason::OutOfDescriptors => {
                     tracing::info!("files can be opened again, writes are accepted");
@@ -164,10 +165,13 @@ impl MessageStore {
         }
     }
 
-    /// Corrects the files' modification times after the clock was set, because a file's age is
-    /// calculated from them. Without this, setting the clock forward would let new files expire at
-    /// once. If the clock is set back afterwards, the times are moved back too. A step back alone
-    /// changes no times, because files with earlier times could be deleted too early.
+    /// Corrects the modification times of the log's files after the clock was moved by `step`
+    /// milliseconds to `now`, because a file's age is calculated from these times.
+    ///
+    /// After a step forward, the files from before the step move forward, too; otherwise new files
+    /// would expire at once. After a step back, only the times that now lie in the future move
+    /// back, such as those that an earlier step forward has moved. Moving the others could get
+    /// their files deleted too early.
     fn move_file_times(&self, step: i64, now: i64) {
         tracing::warn!(
             seconds = step / 1000,
@@ -179,12 +183,12 @@ impl MessageStore {
                 continue;
             };
 
-            let predates_step = if step > 0 {
+            let needs_correction = if step > 0 {
                 modified <= now.saturating_sub(step)
             } else {
                 modified > now
             };
-            if !predates_step {
+            if !needs_correction {
                 continue;
             }
 
@@ -196,8 +200,9 @@ impl MessageStore {
         }
     }
 
-    /// Deletes segments at the configured hour, if the disk is too full, or on request (upstream
-    /// `CleanCommitLogService.deleteExpiredFiles`).
+    /// Deletes expired segments, oldest first, at the configured hour, if the disk is too full, or
+    /// on request. Above the limit for forced deletion, the segments need not have expired. Returns
+    /// how many segments were deleted (upstream `CleanCommitLogService.deleteExpiredFiles`).
     fn delete_segments(&self, now: i64) -> Result<usize, StoreError> {
         let percent = self.disk_percent();
         let is_deletion_hour = self.dynamic_config.deletes_at(self.clock.local_hour());
@@ -215,7 +220,7 @@ impl MessageStore {
 
         let mut deleted_count = 0;
         while deleted_count < self.config.delete_file_batch_max {
-            let Some(deletion_reason) = self.can_delete_oldest(is_forced, now)? else {
+            let Some(deletion_reason) = self.reason_to_delete_oldest(is_forced, now)? else {
                 break;
             };
             let segment_start = self.log.min_offset();
@@ -228,9 +233,9 @@ impl MessageStore {
                 runtime::thread::sleep(self.config.delete_commit_log_files_interval);
             }
 
-            // Sync the queues first: queues that lost their entries in a power cut would restart
-            // below the offsets that consumers have read. If the sync fails, delete the segment
-            // anyway, because a full disk may be the cause.
+            // Sync the queues first: if a power cut took their units after the records are gone,
+            // the queues would restart below the offsets that consumers have read. If the sync
+            // fails, delete the segment anyway, because a full disk may be the cause.
             if let Err(error) = self.sync_queues_up_to(segment_start + self.log.segment_size()) {
                 tracing::warn!(
                     error = error_chain(&error),
@@ -238,6 +243,9 @@ impl MessageStore {
                 );
             }
 
+            // The log may have got a new start meanwhile, so check under the lock that this is
+            // still its oldest segment. A Raft log must save its new first entry before the
+            // deletion. The only segment of a log is never deleted.
             let _resetting = self.commit_log_reset_lock.lock();
             if self.log.min_offset() != segment_start || !self.compact_frames()? {
                 break;
@@ -269,9 +277,10 @@ impl MessageStore {
         }
     }
 
-    /// Returns why the oldest segment may be deleted, or `None` if it must stay. It must be synced,
-    /// and queues and index must include its records.
-    fn can_delete_oldest(
+    /// Returns why the oldest segment may be deleted, or `None` if it must stay. It always stays
+    /// until it is synced, its records are in queues and index and, in a Raft log, its entries are
+    /// final.
+    fn reason_to_delete_oldest(
         &self,
         is_forced: bool,
         now: i64,
@@ -298,7 +307,7 @@ impl MessageStore {
         Ok((now.saturating_sub(modified) > reserved_ms).then_some(SegmentDeletionReason::Expired))
     }
 
-    /// Removes from queues and index what points to deleted segments.
+    /// Removes from queues and index the entries that point into deleted segments.
     fn expire(&self) -> Result<(), StoreError> {
         let min = self.log.min_offset();
         self.queues.expire(min)?;

@@ -4,7 +4,8 @@
 use super::*;
 use crate::commit_log::lmq::REMOVED;
 
-/// In a Raft log, one round reads about this many records back from the log at most.
+/// In a Raft log, one round stops reading records back from the log at the first frame boundary
+/// after this many.
 const MAX_ARRIVALS_PER_ROUND: usize = 16 << 10;
 
 impl MessageStore {
@@ -19,8 +20,8 @@ impl MessageStore {
         }
     }
 
-    /// Like [`MessageStore::drive`], but waits for a thread that is writing. Afterwards, all that
-    /// was appended or confirmed before has taken effect, unless a write has failed.
+    /// Like [`MessageStore::drive`], but waits for a thread that is writing. On return, all earlier
+    /// appends and confirmations have taken effect, unless a write has failed.
     pub fn drive_blocking(&self) {
         let mut writer = self.writer.lock();
         while self.write_round(&mut writer) {}
@@ -63,13 +64,16 @@ impl MessageStore {
         dispatch_limit > previous_limit
     }
 
-    /// One round of [`MessageStore::drive`]. Returns false if there was nothing to do.
+    /// One round of [`MessageStore::drive`]: writes the appended records, dispatches those that may
+    /// become visible, and calls the listeners. Returns false if there was nothing to do, or if the
+    /// round failed.
     pub(super) fn write_round(&self, writer: &mut CommitLogWriterState) -> bool {
         if !self.has_work() {
             return false;
         }
 
-        // Take over everything that was appended so far.
+        // Take over everything that was appended so far: the records to dispatch, the end of the
+        // log, and the newest store timestamp.
         let written = self.written_offset.load(Ordering::Acquire);
         let (end, timestamp) = {
             let mut state = self.append_state.lock();
@@ -88,6 +92,7 @@ impl MessageStore {
             )
         };
 
+        // There is nothing to write if this round only has to dispatch newly confirmed records.
         if end > written {
             if let Err(error) = self.write(written, end) {
                 self.write_failed(error);
@@ -114,20 +119,24 @@ impl MessageStore {
         true
     }
 
-    /// Writes `from..to` from the ring to the segments, with `pwritev`.
+    /// Writes `from..to` from the ring to the log's files, one segment at a time, with `pwritev`.
     pub(super) fn write(&self, mut from: u64, to: u64) -> Result<(), StoreError> {
         while from < to {
             let segment = self.log.ensure(from)?;
             let end = to.min(segment.end());
 
-            // Announce the range before looking at the zero fill's (see "Zero fill" in the parent
-            // module).
+            // Zeros are written ahead of the log, and must not overwrite these records. So first
+            // announce where this write ends, and only then check where zeros are being written. If
+            // the ranges overlap, wait for the zeros by taking their lock (see "Zero fill" in the
+            // parent module).
             self.ongoing_write_end_phy_offset
                 .store(end, Ordering::Relaxed);
             fence(Ordering::SeqCst);
             let _zeroing = (self.zero_fill_start_phy_offset.load(Ordering::Relaxed) < end)
                 .then(|| self.zero_fill_lock.lock());
 
+            // Pass the ring's chunks to the kernel without a copy. A call may write only a part of
+            // them, so continue after what it has written.
             let chunks = self.tail_cache.cursor().chunks(from, end);
             while from < end {
                 let mut slices: SmallVec<[IoSlice<'_>; 8]> = SmallVec::new();
@@ -174,8 +183,8 @@ impl MessageStore {
         }
     }
 
-    /// Retries a dispatch that [`Self::dispatch_failed`] has postponed. An ordinary round would not
-    /// retry it if there is nothing new to write.
+    /// Retries a dispatch that [`Self::dispatch_failed`] has postponed. An ordinary round would do
+    /// so only once there is something new to write.
     pub(super) fn resume_dispatch(&self) {
         let mut writer = self.writer.lock();
         if !self.is_dispatching_from_log() || self.has_fatal_error.load(Ordering::Acquire) {
@@ -220,6 +229,8 @@ impl MessageStore {
     /// Adds the records that may become visible to queues and index, raises the confirm offset, and
     /// calls the arrival listeners.
     pub(super) fn dispatch(&self, writer: &mut CommitLogWriterState) -> Result<(), StoreError> {
+        // Records may become visible up to `limit`: as far as they are written and, if replication
+        // confirms them, as far as it has. The confirm offset never moves back.
         let written = self.written_offset.load(Ordering::Acquire);
         let is_confirm_external = self.is_confirm_set_by_replication.load(Ordering::Acquire);
         let requested_limit = if is_confirm_external {
@@ -231,10 +242,12 @@ impl MessageStore {
         };
         let limit = requested_limit.max(self.confirm_offset.load(Ordering::Acquire));
 
-        // Leave exactly the records up to `limit` in the batch.
+        // Leave exactly the records up to `limit` in the batch, and find the new confirm offset. A
+        // replica reads these records back from its log. A master has them from `append`, and holds
+        // back those that are not confirmed yet.
         let reput_from = self.reput_from_offset.load(Ordering::Acquire);
         let is_from_log = reput_from != u64::MAX;
-        let confirm = if is_from_log {
+        let new_confirm_offset = if is_from_log {
             let end = self.arrivals_from_log(reput_from, limit, &mut writer.dispatch_batch)?;
             self.reput_from_offset.store(end, Ordering::Release);
             end
@@ -243,24 +256,32 @@ impl MessageStore {
         } else {
             limit
         };
+
+        // In a plain log, the confirm offset may stay below a limit that lies inside a record.
+        // Remember the limit, so that `has_work` does not ask for the same dispatch again.
         if self.raft_frame_index.is_none() {
             self.last_dispatch_limit_phy_offset
                 .store(limit, Ordering::Release);
         }
 
         let has_hidden_records =
-            self.push_to_queues(&writer.dispatch_batch, confirm, is_from_log)?;
+            self.push_to_queues(&writer.dispatch_batch, new_confirm_offset, is_from_log)?;
         if let Some(last) = writer.dispatch_batch.last() {
+            // Replicated records did not pass through `append`. Keep its timestamp current, so that
+            // store timestamps do not decrease if this broker becomes master.
             if is_from_log {
                 let mut state = self.append_state.lock();
                 state.last_store_timestamp = state.last_store_timestamp.max(last.store_timestamp);
             }
+
             writer.last_record_phy_offset = last.phy_offset;
         }
         self.submit_to_index(&writer.dispatch_batch);
 
-        // The records become visible before the listeners hear of them.
-        self.confirm_offset.store(confirm, Ordering::Release);
+        // The records become visible before the listeners hear of them. Listeners get only the
+        // records that are in a queue.
+        self.confirm_offset
+            .store(new_confirm_offset, Ordering::Release);
         if has_hidden_records {
             writer
                 .dispatch_batch
@@ -291,8 +312,9 @@ impl MessageStore {
             waiting.pop_front();
         }
 
-        // In a plain log, the limit may lie inside the next record, or inside the padding before
-        // it.
+        // In a Raft log, the limit is always the end of an entry. In a plain log, it may lie inside
+        // the next waiting record, or inside the padding before that record. The confirm offset
+        // then stops at the record's start, or at the end of the previous record, respectively.
         if self.raft_frame_index.is_some() {
             return limit;
         }
@@ -303,8 +325,9 @@ impl MessageStore {
         }
     }
 
-    /// Adds the records of a batch, which lie below `confirm`, to their queues. Returns whether the
-    /// batch has records that consumers and listeners must not see.
+    /// Adds the records of a batch, which lie below `confirm`, to their queues. `is_from_log` says
+    /// that the records were replicated, not appended here. Returns whether the batch has records
+    /// that consumers and listeners must not see.
     #[inline]
     fn push_to_queues(
         &self,
@@ -322,7 +345,11 @@ impl MessageStore {
 
             let queue = &arrival.queue;
             let offset = arrival.queue_offset;
-            let unit = recovery::unit(arrival);
+            let unit = recovery::queue_unit(arrival);
+
+            // A record that removes a light queue has the offset `REMOVED`. It is hidden, but the
+            // index of the light queues needs it. Other hidden records, such as half messages,
+            // enter no queue.
             if queue.is_light_queue && (arrival.in_consume_queue || offset == REMOVED) {
                 self.queues
                     .push_light(queue, offset, unit, arrival.store_timestamp);
@@ -332,7 +359,8 @@ impl MessageStore {
                 continue;
             }
 
-            // A replicated record did not take its offset from this queue's counter.
+            // A replicated record did not take its offset from this queue's counter, so move the
+            // counter past it, in case this broker appends later.
             if is_from_log {
                 self.queues.sync_next_offset(queue);
             }
@@ -348,14 +376,16 @@ impl MessageStore {
                 .iter()
                 .any(|message| !message.index_key_hashes.is_empty())
         {
-            let pending = index.submit(batch.iter().flat_map(recovery::requests));
+            let pending = index.submit(batch.iter().flat_map(recovery::index_entries));
             if pending >= INDEX_WAKE {
                 self.signals.dispatch.raise();
             }
         }
     }
 
-    /// Reads complete records of `from..limit` back from the log. Returns the end of the last one.
+    /// Reads the complete records in `from..limit` back from the log, and adds their entries for
+    /// queues and index to `out`. Returns the position at which the next call must continue. In a
+    /// Raft log, a call may stop early, after about [`MAX_ARRIVALS_PER_ROUND`] records.
     pub(super) fn arrivals_from_log(
         &self,
         from: u64,
@@ -366,6 +396,7 @@ impl MessageStore {
         let mut bytes = Vec::new();
 
         while position + END_FILE_MIN_BLANK <= limit {
+            // The first eight bytes show whether a frame, a blank record or a record starts here.
             bytes.clear();
             self.read_log(position, 8, &mut bytes)?;
             let segment_rest = self.log.segment_size() - position % self.log.segment_size();
@@ -422,10 +453,12 @@ impl MessageStore {
         let record = StoredRecord::parse(bytes, true)
             .filter(|record| record.phy_offset == position)
             .ok_or_else(|| invalid_record_error(position))?;
-        if let Some(arrival) = recovery::arrival(&self.queues, &record, &self.config)? {
-            let light_arrivals = recovery::light_arrivals(&self.queues, &record, &arrival);
+        if let Some(arrival) = recovery::to_dispatched_message(&self.queues, &record, &self.config)?
+        {
+            let light_queue_messages =
+                recovery::light_queue_messages(&self.queues, &record, &arrival);
             out.push(arrival);
-            out.extend(light_arrivals);
+            out.extend(light_queue_messages);
         }
         Ok(())
     }

@@ -17,9 +17,10 @@ impl<T> CombiningLock<T> {
         self.0.lock()
     }
 
-    /// Works until nothing is left or another thread has taken over. Each call of `round` does a
-    /// part of the work and returns false if there was none. Returns false if work remains after
-    /// `rounds` calls.
+    /// Calls `round` until no work is left, another thread holds the lock, or `rounds` calls have
+    /// done work. `round` does a part of the work, and returns false if there was none.
+    ///
+    /// Returns false if work remains and nobody is doing it, because the rounds are used up.
     pub(crate) fn drive(
         &self,
         mut rounds: usize,
@@ -27,8 +28,8 @@ impl<T> CombiningLock<T> {
         mut round: impl FnMut(&mut T) -> bool,
     ) -> bool {
         loop {
-            // Together with the fence below this ensures that the thread that holds the lock sees
-            // our caller's work, or that we get the lock.
+            // This fence and the one below ensure that our caller's work is not left undone: either
+            // we get the lock, or its holder sees the work when it checks after unlocking.
             fence(Ordering::SeqCst);
             let Some(mut state) = self.0.try_lock() else {
                 return true;
@@ -39,6 +40,7 @@ impl<T> CombiningLock<T> {
             }
             drop(state);
 
+            // Work may have been added after the last round, by a thread that found the lock taken.
             fence(Ordering::SeqCst);
             if !has_work() {
                 return true;

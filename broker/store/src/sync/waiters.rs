@@ -1,8 +1,8 @@
 //! Items that wait until the log has reached a position.
 //!
-//! The watermark is raised first, then [`CommitLogOffsetWaiters::release`] takes the lock.
-//! [`CommitLogOffsetWaiters::wait`] reads the watermark under the same lock. So every item is
-//! released exactly once.
+//! A thread raises the watermark first, and then calls [`CommitLogOffsetWaiters::release`], which
+//! takes the lock. [`CommitLogOffsetWaiters::wait`] reads the watermark under the same lock. So
+//! either `wait` sees the new watermark or `release` sees the item, and no item is left waiting.
 
 use std::collections::VecDeque;
 

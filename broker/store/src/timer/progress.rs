@@ -20,15 +20,16 @@ const MAX_ROLLBACKS: usize = 4;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TimerDeliveryProgress {
-    /// Records below `queue_offset` that are due before this time are delivered. All others below
-    /// `queue_offset` are in the index.
+    /// Of the timer topic's records below `queue_offset`, those that are due before this time are
+    /// delivered. The others are in the index.
     pub read_time_ms: i64,
     /// Records that are due exactly at `read_time_ms` are delivered up to this position in the log.
     #[serde(rename = "deliveredBelow")]
     pub delivered_phy_offset: u64,
-    /// Offset in the queue of the timer topic.
+    /// Offset in the queue of the timer topic below which all records are delivered or in the
+    /// index.
     pub queue_offset: i64,
-    /// What was delivered before the clock was set back.
+    /// How far the delivery had come each time before the clock was set back.
     #[serde(default, skip_serializing_if = "TimerClockRollbackHistory::is_empty")]
     pub rollbacks: TimerClockRollbackHistory,
 }
@@ -110,8 +111,9 @@ impl TimerDeliveryProgress {
         (self.read_time_ms, self.delivered_phy_offset)
     }
 
-    /// Whether this is a later state of the same delivery. The furthest time ever reached is
-    /// compared first, because a peer that has passed that time need not know the rollbacks.
+    /// Whether this progress is later than `other`, a progress of the same delivery. The furthest
+    /// time ever reached, including before rollbacks, is compared first, because a peer that has
+    /// passed that time is ahead even if it does not know the rollbacks.
     pub fn is_after(&self, other: &Self) -> bool {
         let key = |progress: &Self| {
             let current = progress.delivered_until();
@@ -181,8 +183,9 @@ pub struct TimerProgressFiles {
 }
 
 impl TimerProgressFiles {
-    /// Opens the files. Returns the stored progress, unless Apache's broker has used the store
-    /// since then.
+    /// Opens the files in `dir`, and returns them with the stored progress. `checkpoint` is the
+    /// current content of `config/timercheck`. The progress is `None` if it is missing or damaged,
+    /// or if Apache's broker has used the store since it was saved.
     ///
     /// # Errors
     ///
@@ -196,6 +199,7 @@ impl TimerProgressFiles {
         let newest_path = dir.join("newest");
         let synced_path = dir.join("synced");
 
+        // `newest` is never synced, so only `synced` can be trusted after a power cut.
         let bytes = if power_lost {
             DoubleBufferedFile::read(&synced_path).or_else(|e| match e.kind() {
                 io::ErrorKind::InvalidData => Ok(None),
@@ -209,6 +213,9 @@ impl TimerProgressFiles {
             }
         };
 
+        // The progress is followed by a copy of `config/timercheck` from the time when it was
+        // saved. If the checkpoint differs now, Apache's broker has run since, and the progress is
+        // stale.
         let upstream_checkpoint =
             checkpoint.map_or([0; TimerCheckpoint::LEN], TimerCheckpoint::encode);
         let progress = bytes
@@ -266,7 +273,7 @@ impl TimerProgressFiles {
     /// # Errors
     ///
     /// If writing or syncing fails.
-    pub fn written_for_upstream(
+    pub fn save_with_checkpoint(
         &mut self,
         checkpoint: &TimerCheckpoint,
         progress: &TimerDeliveryProgress,

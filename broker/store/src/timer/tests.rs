@@ -219,7 +219,7 @@ fn saved_timer_progress_is_trusted_unless_upstream_has_used_the_store() {
     };
     assert_eq!(open(false, Some(&checkpoint)).1, None);
 
-    files.written_for_upstream(&checkpoint, &at(3)).unwrap();
+    files.save_with_checkpoint(&checkpoint, &at(3)).unwrap();
     assert_eq!(open(false, Some(&checkpoint)).1, Some(at(3)));
     checkpoint.version_counter += 1;
     assert_eq!(open(false, Some(&checkpoint)).1, None);

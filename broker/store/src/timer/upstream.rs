@@ -1,10 +1,10 @@
 //! The files of upstream's timer wheel. Our broker reads them when it takes over a store, and
 //! writes them when it stops, so that Apache's broker can continue.
 //!
-//! | file | content |
+//! | file | content (each field with its size in bytes) |
 //! |---|---|
-//! | `timerwheel` | [`SLOTS`] slots: time 8 (ms / precision), first and last position in the timer log 8 + 8, messages 4, 0 4 |
-//! | `timerlog/` | units: 52 4, position of the slot's previous unit 8 (-1: none), magic 4, write time 8, slot's time minus write time 4, position in the log 8, size 4, hash of the real topic 4, 0 8 |
+//! | `timerwheel` | [`SLOTS`] slots: time in ms divided by the precision (8), positions of the first and the last unit in the timer log (8 each), number of messages (4), zeros (4) |
+//! | `timerlog/` | units: the length 52 (4), position of the slot's previous unit or -1 (8), magic (4), write time (8), slot's time minus write time (4), position in the log (8), size (4), hash of the real topic (4), zeros (8) |
 //! | `config/timercheck` | [`TimerCheckpoint`] |
 //!
 //! (upstream `TimerWheel`, `TimerLog`, `TimerCheckpoint`)
@@ -26,13 +26,14 @@ use crate::fs::slot_file::replace_file;
 const SLOTS: i64 = 604_800 * 2;
 const SLOT: usize = 32;
 const UNIT: usize = 52;
-/// A unit is written to the next file if less than this is left in the current one.
+/// A unit is written to the next file if fewer bytes than this are left in the current one: the
+/// unit's own 52, and 16 for the marker that ends a file.
 const UNIT_AND_END: u64 = 68;
 const MAGIC: i32 = 1;
 const MAGIC_ROLL: i32 = 2;
 const MAGIC_DELETE: i32 = 4;
-/// Upstream's values of `timerPrecisionMs`. The time of a slot is a multiple of the precision,
-/// stored divided by it (`TimerWheel.putSlot`), and no file records which precision was used.
+/// The values that upstream allows for `timerPrecisionMs`. The wheel stores a slot's time divided
+/// by the precision (`TimerWheel.putSlot`), and no file records which precision was used.
 const PRECISIONS_MS: [i64; 4] = [100, 200, 500, 1000];
 /// Length of the file `config/timercheck`.
 const CHECKPOINT_FILE: usize = 4096;
@@ -96,8 +97,9 @@ impl ApacheTimerWheelFiles {
     }
 
     /// Returns the messages that Apache's broker has not delivered, and the time before which all
-    /// messages are delivered. `read_record` returns the entry for the timer topic's record with a
-    /// given position and size.
+    /// messages are delivered. That time is `read_time_ms`, from Apache's checkpoint, rounded down
+    /// to the start of its slot. `read_record` returns the entry for the timer topic's record with
+    /// a given position and size, or `None` if the log lacks that record.
     ///
     /// # Errors
     ///
@@ -107,20 +109,23 @@ impl ApacheTimerWheelFiles {
         read_time_ms: i64,
         read_record: &dyn Fn(u64, u32) -> Option<TimerIndexEntry>,
     ) -> io::Result<(Vec<TimerIndexEntry>, i64)> {
+        // The wheel is needed only to infer the precision, which is the length of a slot.
         let slots = self.slots()?;
         let precision = precision_of(&slots, read_time_ms);
         let read_time_ms = read_time_ms.div_euclid(precision).saturating_mul(precision);
-        let is_pending = |time: i64| time.saturating_mul(precision) >= read_time_ms;
+        let is_pending = |slot_number: i64| slot_number.saturating_mul(precision) >= read_time_ms;
 
         let mut units = Vec::new();
         let mut missing_count = 0;
-        // Only the timer log is complete: `TimerMessageStore.shutdown` does not flush the wheel.
+        // Take the messages from the timer log, because the wheel may be incomplete:
+        // `TimerMessageStore.shutdown` does not flush it.
         self.for_each_unit(|unit| {
             if !is_pending(unit.due_ms.div_euclid(precision)) {
                 return;
             }
 
-            // A rolled message is in an earlier slot, so only its record has its due time.
+            // A message that is due too far ahead for the wheel waits in an earlier slot, from
+            // where it is rolled forward. Only its record has its real due time.
             if unit.is_rolled {
                 match read_record(unit.phy_offset, unit.size) {
                     Some(entry) => units.push(entry),
@@ -128,6 +133,7 @@ impl ApacheTimerWheelFiles {
                 }
                 return;
             }
+
             units.push(TimerIndexEntry {
                 due_ms: unit.due_ms,
                 phy_offset: unit.phy_offset,
@@ -150,7 +156,8 @@ impl ApacheTimerWheelFiles {
         Ok((units, read_time_ms))
     }
 
-    /// The times of all slots that are in use.
+    /// The times of all slots of the wheel that are in use, as they are stored: divided by the
+    /// precision. Empty if there is no wheel.
     fn slots(&self) -> io::Result<Vec<i64>> {
         let file = match File::open(self.wheel_path()) {
             Ok(file) => file,
@@ -158,7 +165,8 @@ impl ApacheTimerWheelFiles {
             Err(e) => return Err(e),
         };
 
-        // The file is sparse, so empty parts are skipped.
+        // The file is sparse, so seek to the next part that has data, rounded down to the start of
+        // a slot. `NXIO` means that no data follows. After any other error, just read on.
         let length = file.metadata()?.len();
         let mut position = 0;
         let mut slots = Vec::new();
@@ -174,6 +182,8 @@ impl ApacheTimerWheelFiles {
             if read_len == 0 {
                 break;
             }
+
+            // A slot begins with its time, which is positive only if the slot is in use.
             let times = buffer[..read_len]
                 .chunks_exact(SLOT)
                 .filter_map(|slot| i64_at(slot, 0));
@@ -183,6 +193,8 @@ impl ApacheTimerWheelFiles {
         Ok(slots)
     }
 
+    /// Calls `visit` with each unit of the timer log. A file's units end at the first bytes that
+    /// are not a unit.
     fn for_each_unit(&self, mut visit: impl FnMut(TimerLogUnit)) -> io::Result<()> {
         for base in numbered_files(&self.log_dir())? {
             let path = self.log_dir().join(file_name(base));
@@ -207,8 +219,8 @@ impl ApacheTimerWheelFiles {
         Ok(())
     }
 
-    /// Replaces the files with new ones for the waiting messages of the index. Returns the new
-    /// checkpoint.
+    /// Replaces the timer log, the wheel and the checkpoint with new files that hold the waiting
+    /// messages of the index. Returns the new checkpoint.
     ///
     /// # Errors
     ///
@@ -224,9 +236,11 @@ impl ApacheTimerWheelFiles {
 
         let mut log = self.replace_timer_log(params.timer_log_file_size)?;
         let slots = log.push_waiting_messages(index, progress, params, now)?;
+
         if let Some((phy_offset, size)) = params.last_record_location {
-            // Apache's broker needs only the position of this unit's record, so the unit goes into
-            // a past slot, where it is never delivered.
+            // Apache's broker takes its progress in the timer topic from the record that the last
+            // unit points to. So add a unit for the last indexed record. It belongs to a past time
+            // and to no slot's list, so it is never delivered.
             let due_ms = progress.read_time_ms.div_euclid(precision) * precision - precision;
             log.push(&TimerLogUnit {
                 previous_unit_position: -1,
@@ -239,10 +253,12 @@ impl ApacheTimerWheelFiles {
                 topic_hash: 0,
             })?;
         }
+
         let log_end = log.finish()?;
         self.write_wheel(&slots)?;
 
-        // No message is due before the first slot, so Apache's broker need not check earlier slots.
+        // The checkpoint's read time is where Apache's broker continues. No message waits before
+        // the first used slot, so the read time can advance to that slot, but not past the present.
         let first_slot_ms = slots.keys().next().map_or(now, |time| time * precision);
         let previous_checkpoint = self.checkpoint()?.unwrap_or_default();
         let checkpoint = TimerCheckpoint {
@@ -303,14 +319,16 @@ impl ApacheTimerWheelFiles {
 }
 
 impl TimerWheelExportParams {
-    /// The slot of a message, and whether Apache's broker has to copy the message from there
-    /// (upstream `TimerMessageStore.doEnqueue`).
+    /// Returns the time of the slot for a message, and whether Apache's broker has to roll the
+    /// message forward from there, because it is due after the roll window (upstream
+    /// `TimerMessageStore.doEnqueue`).
     fn slot(&self, due_ms: i64, now: i64) -> (i64, bool) {
         let window = self.roll_window_slots * self.precision_ms;
         let time_past_window = due_ms - now - window;
         if time_past_window < 0 {
             (due_ms, false)
         } else if time_past_window < self.roll_window_slots / 3 * self.precision_ms {
+            // Due shortly after the window: roll earlier, so that the copy is not due at once.
             let half_window = self.roll_window_slots / 2 * self.precision_ms;
             (now + half_window, true)
         } else {
@@ -319,9 +337,9 @@ impl TimerWheelExportParams {
     }
 }
 
-/// Infers the precision with which the slots' times were written. The slots are at most some days
-/// ahead of the read time, so the right precision is the one that puts the newest slot closest to
-/// it.
+/// Infers the precision from the slots' stored times, which are divided by it. The slots are at
+/// most some days ahead of the read time, so the right precision is the one that puts the newest
+/// slot closest to the read time.
 fn precision_of(slots: &[i64], read_time_ms: i64) -> i64 {
     let newest = slots.iter().copied().max().unwrap_or(0);
     PRECISIONS_MS
@@ -427,6 +445,8 @@ impl TimerLogWriter {
         let mut slots: BTreeMap<i64, WheelSlot> = BTreeMap::new();
 
         index.for_each(progress.read_time_ms, |entry| {
+            // Skip messages that are delivered, and records that Apache's broker will read from the
+            // log itself.
             let is_delivered = progress.is_delivered(entry.due_ms, entry.phy_offset);
             if is_delivered || entry.phy_offset >= params.end_phy_offset {
                 return Ok(());
@@ -441,6 +461,8 @@ impl TimerLogWriter {
                     message_count: 0,
                 });
 
+            // A slot's units form a linked list, in which each points to the previous one. Append
+            // this unit to the list.
             let is_delete = entry.kind == TimerRecordKind::Delete;
             let position = self.push(&TimerLogUnit {
                 previous_unit_position: slot.last_unit_position,
@@ -465,7 +487,8 @@ impl TimerLogWriter {
 
     /// Appends a unit, and returns its position in the timer log.
     fn push(&mut self, unit: &TimerLogUnit) -> io::Result<i64> {
-        // If the file has no room for the unit, end it with a blank marker.
+        // If the file has no room for the unit, end it with a blank marker: the number of remaining
+        // bytes, eight zeros and the blank magic code. The log then continues in the next file.
         let rest = self.file_size - self.end_position % self.file_size;
         if rest < UNIT_AND_END {
             if let Some(mut file) = self.file.take() {

@@ -31,7 +31,10 @@ async fn a_waiting_receive_is_charged_for_its_request() {
         assert_eq!(refused, Err(code::TOO_MANY_REQUESTS));
         drop(others);
         let (received, _) = tokio::join!(client.receive(request), async {
-            eventually("it waits", async || held.waiting_pops("G", "T", 0) == 1).await;
+            eventually("it waits", async || {
+                held.waiting_pop_count("G", "T", 0) == 1
+            })
+            .await;
             assert!(pool.used() > BYTES);
             let tagged = SystemProperties {
                 tag: Some("wanted".to_owned()),

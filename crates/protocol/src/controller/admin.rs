@@ -85,8 +85,8 @@ pub struct CleanControllerBrokerDataRequestHeader {
     pub broker_controller_ids_to_clean: String,
 }
 
-/// The body of the response to CONTROLLER_GET_SYNC_STATE_DATA (1006), whose own body is a list of
-/// group names.
+/// The body of the response to CONTROLLER_GET_SYNC_STATE_DATA (1006). The request's body is a list
+/// of group names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BrokerReplicasInfo {

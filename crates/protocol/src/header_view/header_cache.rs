@@ -10,15 +10,15 @@ use super::send_cache::CachedSendHeader;
 use super::{JsonHeaderFieldIndex, RemotingHeaderView, is_quoted};
 use crate::{DecodeError, SerializeType};
 
-/// Number of cached headers. Each has a different length, because the lengths of values change from
-/// time to time.
+/// Number of cached headers. A client's headers alternate between a few lengths, so the cache has
+/// several slots, which are selected by the header's length.
 const CACHE_CAPACITY: usize = 4;
 /// Longer headers are not cached, to save memory on idle connections.
 const MAX_CACHED_HEADER_LEN: usize = 1024;
 /// A number with this many digits always fits into an `i32`.
 const MAX_DIGITS: usize = 9;
 /// The maximum number of cache misses in a row before the cached send header is replaced.
-const MAX_RELEARN_INTERVAL: u32 = 1024;
+const MAX_TOLERATED_MISSES: u32 = 1024;
 
 /// The last headers of one connection.
 #[derive(Debug, Default)]
@@ -33,7 +33,8 @@ pub struct RemotingHeaderCache {
 /// A parsed header, and which bytes of it may change.
 #[derive(Debug, Default)]
 struct CachedRemotingHeader {
-    /// Empty until the same length occurs twice, because many connections send only one request.
+    /// The cached header's bytes. Empty until two headers in a row have had the same length,
+    /// because many connections send only one request.
     header: Vec<u8>,
     /// 0xFF for each byte that must be equal, 0 for the others.
     fixed_byte_mask: Vec<u8>,
@@ -51,7 +52,8 @@ struct CachedRemotingHeader {
 }
 
 impl RemotingHeaderCache {
-    /// Returns the same as [`RemotingHeaderView::parse_dialect`].
+    /// Parses a header with the same result as [`RemotingHeaderView::parse_dialect`], but faster if
+    /// it resembles an earlier JSON header. Updates the cache for later calls.
     ///
     /// # Errors
     ///
@@ -69,12 +71,13 @@ impl RemotingHeaderCache {
         let slot = header.len() % CACHE_CAPACITY;
         let entry = &mut self.entries[slot];
 
-        // Fastest: the header repeats the cached send header.
-        let numbers = entry
+        // Fastest: the header repeats the cached send header. Only its opaque, queue id and born
+        // timestamp need to be read.
+        let queue_id_and_time = entry
             .send_header
             .as_ref()
-            .and_then(|send| send.numbers(&entry.header, header));
-        if let Some(numbers) = numbers
+            .and_then(|send| send.match_header(&entry.header, header));
+        if let Some(queue_id_and_time) = queue_id_and_time
             && let Some(view) = entry.view_with_opaque(header)
         {
             entry.last_missed_header_len = 0;
@@ -83,30 +86,41 @@ impl RemotingHeaderCache {
             view.send_cache_hit = entry
                 .send_header
                 .as_ref()
-                .map(|send| send.repeated(header, numbers));
+                .map(|send| send.hit(header, queue_id_and_time));
             return Ok(view);
         }
 
-        // Next best: the header has the cached structure, so the cached positions apply.
-        if let Some(view) = entry.view_of(header) {
+        // Next best: the header has the cached structure (only values differ, not their positions),
+        // so the cached index applies. After enough such headers, replace the cached send header,
+        // which evidently no longer matches.
+        if let Some(view) = entry.view_if_same_structure(header) {
             entry.last_missed_header_len = 0;
-            if entry.should_relearn() {
-                let layout = next_layout(&mut self.cached_send_count, slot);
-                entry.learn(header, &view.indexed(header, &entry.index.clone()), layout);
+            let should_replace_send_header = entry.count_send_miss();
+            if should_replace_send_header {
+                let layout_id = next_layout_id(&mut self.cached_send_count, slot);
+                entry.cache_send_header(
+                    header,
+                    &view.indexed(header, &entry.index.clone()),
+                    layout_id,
+                );
             }
             return Ok(view.indexed(header, &entry.index));
         }
 
-        // Otherwise parse the header, and cache it if the last miss had the same length.
+        // Otherwise parse the header. If it is not plain JSON, leave it to the slow parser for
+        // fastjson's dialect.
         let Ok(view) = RemotingHeaderView::parse_json(header, &mut self.last_header_field_index)
         else {
             return RemotingHeaderView::parse_dialect(serialize_type, header, strict_json);
         };
+
+        // Cache the header only if the previous miss had the same length, which suggests that the
+        // client repeats it.
         if header.len() <= MAX_CACHED_HEADER_LEN {
             if entry.last_missed_header_len == header.len() {
-                entry.remember(header, &view, &self.last_header_field_index);
-                let layout = next_layout(&mut self.cached_send_count, slot);
-                entry.learn(header, &view, layout);
+                entry.cache_structure(header, &view, &self.last_header_field_index);
+                let layout_id = next_layout_id(&mut self.cached_send_count, slot);
+                entry.cache_send_header(header, &view, layout_id);
             }
             entry.last_missed_header_len = header.len();
         }
@@ -114,18 +128,19 @@ impl RemotingHeaderCache {
     }
 }
 
-/// Returns a new layout id for the properties of a send header. Ids that are cached at the same
-/// time differ modulo [`CACHE_CAPACITY`].
-fn next_layout(cached_send_count: &mut u32, slot: usize) -> Option<NonZeroU32> {
+/// Returns a new layout id for the properties of the send header in `slot`, or `None` in the rare
+/// case that the counter wraps to the id 0. The id modulo [`CACHE_CAPACITY`] is the slot, so
+/// headers that are cached at the same time never share that remainder.
+fn next_layout_id(cached_send_count: &mut u32, slot: usize) -> Option<NonZeroU32> {
     *cached_send_count = cached_send_count.wrapping_add(1);
     NonZeroU32::new(cached_send_count.wrapping_mul(CACHE_CAPACITY as u32) + slot as u32)
 }
 
 impl CachedRemotingHeader {
     /// Counts a miss of the cached send header, and returns whether to replace it with the current
-    /// header. The interval doubles each time, so that a client whose headers always differ costs
-    /// little.
-    fn should_relearn(&mut self) -> bool {
+    /// header. The number of tolerated misses doubles with each replacement, so that a client whose
+    /// headers always differ costs little.
+    fn count_send_miss(&mut self) -> bool {
         if self.send_header.is_none() {
             return false;
         }
@@ -134,12 +149,17 @@ impl CachedRemotingHeader {
             return false;
         }
         self.consecutive_misses = 0;
-        self.max_misses = (2 * self.max_misses).min(MAX_RELEARN_INTERVAL);
+        self.max_misses = (2 * self.max_misses).min(MAX_TOLERATED_MISSES);
         true
     }
 
     /// Replaces the cached send header with `header`, which must have the cached structure.
-    fn learn(&mut self, header: &[u8], view: &RemotingHeaderView<'_>, layout: Option<NonZeroU32>) {
+    fn cache_send_header(
+        &mut self,
+        header: &[u8],
+        view: &RemotingHeaderView<'_>,
+        layout: Option<NonZeroU32>,
+    ) {
         self.send_header = None;
         let (Some(layout), Some(fields)) = (layout, self.index.fields()) else {
             return;
@@ -152,7 +172,7 @@ impl CachedRemotingHeader {
     }
 
     /// Returns the view of `header` without its ext fields, if it has the cached structure.
-    fn view_of(&self, header: &[u8]) -> Option<RemotingHeaderView<'static>> {
+    fn view_if_same_structure(&self, header: &[u8]) -> Option<RemotingHeaderView<'static>> {
         if header.len() != self.header.len() {
             return None;
         }
@@ -169,7 +189,8 @@ impl CachedRemotingHeader {
         self.view_with_opaque(header)
     }
 
-    /// Returns the cached view with the opaque of `header`, or `None` if that is not all digits.
+    /// Returns the cached view with the opaque of `header`, or `None` if the opaque is not all
+    /// digits.
     fn view_with_opaque(&self, header: &[u8]) -> Option<RemotingHeaderView<'static>> {
         let mut opaque = 0;
         for byte in &header[self.index.opaque.range()] {
@@ -184,8 +205,12 @@ impl CachedRemotingHeader {
         Some(view)
     }
 
-    /// Replaces this entry with `header`. The entry stays empty if the header cannot be cached.
-    fn remember(
+    /// Replaces this entry with `header`, and records which of its bytes may differ in a later
+    /// header of the same structure.
+    ///
+    /// The entry stays empty if the header has a remark, more ext fields than the index holds, or
+    /// an opaque that is not a short run of digits.
+    fn cache_structure(
         &mut self,
         header: &[u8],
         view: &RemotingHeaderView<'_>,
@@ -204,8 +229,8 @@ impl CachedRemotingHeader {
             return;
         }
 
-        // The opaque and the quoted values may change, except for the quotes and backslashes in
-        // them.
+        // The opaque and the quoted values may change. Backslashes and quotes within a value must
+        // stay, because they determine where the value ends.
         self.fixed_byte_mask = vec![0xFF; header.len()];
         self.fixed_byte_mask[index.opaque.range()].fill(0);
         for &[_, value] in fields {
@@ -260,7 +285,8 @@ mod tests {
             let known = memory.parse(JSON, first.as_bytes(), &mut strict);
             known.unwrap();
         }
-        let repeated = memory.entries[second.len() % CACHE_CAPACITY].view_of(second.as_bytes());
+        let repeated =
+            memory.entries[second.len() % CACHE_CAPACITY].view_if_same_structure(second.as_bytes());
         let read = memory.parse(JSON, second.as_bytes(), &mut strict);
         (read.map(|view| command(&view)), repeated.is_some())
     }

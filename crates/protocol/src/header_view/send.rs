@@ -94,10 +94,16 @@ impl<'a> SendHeader<'a> {
     ///
     /// If a required field is missing or a value does not fit its type.
     pub fn parse(view: &RemotingHeaderView<'a>) -> Result<Self, CustomHeaderError> {
-        if let Some(header) = view.send_cache_hit.and_then(SendHeaderCacheHit::send) {
+        // A header that repeats the connection's cached one needs no parsing.
+        if let Some(header) = view
+            .send_cache_hit
+            .and_then(SendHeaderCacheHit::send_header)
+        {
             return Ok(header);
         }
 
+        // Full field names are mapped to the one-letter names of SEND_MESSAGE_V2, so that one
+        // `match` serves both forms.
         let has_short_names = uses_short_field_names(view.code);
         let mut header = SendHeader::default();
         let mut topic = None;
@@ -138,7 +144,7 @@ impl<'a> SendHeader<'a> {
     /// positions. Their values are equal too, except those of UNIQ_KEY, KEYS and TAGS.
     pub fn append_properties(&self, out: &mut Vec<u8>) -> Option<NonZeroU32> {
         match self.cache_hit {
-            Some(repetition) => Some(repetition.append_properties(out)),
+            Some(hit) => Some(hit.append_properties(out)),
             None => {
                 self.properties.append_to(out);
                 None
@@ -211,6 +217,7 @@ pub fn encode_send_response(out: &mut BytesMut, response: &SendResponse<'_>) {
 pub struct SendResponseTemplate {
     /// The start of the frame up to the opaque, beginning with room for the length fields.
     bytes_before_opaque: Vec<u8>,
+    /// The text from after the opaque up to the log position, which is the end of the message id.
     bytes_before_offset: Vec<u8>,
 }
 
@@ -233,8 +240,8 @@ impl SendResponseSuffixBuffer {
 }
 
 impl SendResponseTemplate {
-    /// `host` is the beginning of every message id of the broker: its address and port in
-    /// upper-case hexadecimal digits.
+    /// Creates the template of a broker. `host` is the beginning of each of its message ids: its
+    /// address and port in upper-case hexadecimal digits.
     pub fn new(host: &str, region: &str, trace_on: bool) -> Self {
         let mut before_offset = BytesMut::new();
         before_offset.put_slice(b",\"serializeTypeCurrentRPC\":\"JSON\",\"version\":");
@@ -253,7 +260,8 @@ impl SendResponseTemplate {
         }
     }
 
-    /// Appends the response for the message at `phy_offset`.
+    /// Appends the response for the message at `phy_offset`. The parts that vary are the opaque,
+    /// the end of the message id, the queue id and the queue offset.
     pub fn encode(
         &self,
         out: &mut BytesMut,
@@ -273,6 +281,8 @@ impl SendResponseTemplate {
             bytes: [0; SendResponseSuffixBuffer::LONGEST],
             len: 0,
         };
+
+        // The message id ends with `phy_offset` as 16 hexadecimal digits, most significant first.
         let digit = |index: usize| HEX[(phy_offset >> (60 - 4 * index)) as usize & 15];
         tail.put(&std::array::from_fn::<u8, 16, _>(digit));
         tail.put(b"\",\"queueId\":\"");

@@ -49,8 +49,8 @@ pub(super) struct SendHeaderCacheHit<'a> {
     born_timestamp: i64,
 }
 
-/// The positions of those values in a send header that the cache reads from each request or
-/// ignores.
+/// The positions of those values in a send header that are not stored in the cache: they are either
+/// read from each request, or ignored.
 #[derive(Default)]
 struct SendFieldSpans {
     queue_id: Option<HeaderTextSpan>,
@@ -95,8 +95,11 @@ impl SendFieldSpans {
 }
 
 impl CachedSendHeader {
-    /// Builds the cached form of a header with these fields. Returns `None` if it is not a send
-    /// request, or an unusual one.
+    /// Builds the cached form of a header. `opaque` and `fields` are the positions of its opaque
+    /// and of the keys and values of its ext fields.
+    ///
+    /// Returns `None` if the header is not that of a send request, is invalid, repeats a field that
+    /// is read by position, or lacks a queue id or born timestamp that consists only of digits.
     pub(super) fn learn(
         header: &[u8],
         view: &RemotingHeaderView<'_>,
@@ -115,12 +118,14 @@ impl CachedSendHeader {
         let send = SendHeader::parse(view).ok()?;
         let spans = SendFieldSpans::locate(header, view.code, fields)?;
 
-        // The queue id and the timestamp must be plain numbers.
+        // Later headers are read without a parser, so the queue id and the timestamp must consist
+        // only of digits.
         let queue_id = spans.queue_id?;
         let born_timestamp = spans.born_timestamp?;
-        digits(header, queue_id)?;
-        digits(header, born_timestamp)?;
+        parse_digits(header, queue_id)?;
+        parse_digits(header, born_timestamp)?;
 
+        // Unescape the properties once, and find the values in them that differ between messages.
         let mut properties = Vec::new();
         send.properties.append_to(&mut properties);
         let raw_properties = spans.raw_properties.unwrap_or_default();
@@ -145,6 +150,8 @@ impl CachedSendHeader {
             producer_group: spans.producer_group.unwrap_or_default(),
             default_topic: spans.default_topic.unwrap_or_default(),
             raw_properties,
+            // The cache outlives `header`, so it owns some texts, and leaves those empty that are
+            // read through the spans above.
             fixed_fields: SendHeader {
                 producer_group: EscapedHeaderText::default(),
                 topic: Cow::Owned(send.topic.into_owned()),
@@ -162,13 +169,15 @@ impl CachedSendHeader {
 
     /// Returns the queue id and born timestamp of `header`, if it repeats this cached header.
     /// `cached_header` holds the bytes to compare with.
-    pub(super) fn numbers(&self, cached_header: &[u8], header: &[u8]) -> Option<(i32, i64)> {
+    pub(super) fn match_header(&self, cached_header: &[u8], header: &[u8]) -> Option<(i32, i64)> {
         if header.len() != self.fixed_byte_mask.len()
             || cached_header.len() != self.fixed_byte_mask.len()
         {
             return None;
         }
 
+        // All fixed bytes must be equal. The comparison has no branches, so that the compiler can
+        // vectorize it.
         let bytes = header.iter().zip(cached_header).zip(&self.fixed_byte_mask);
         let changed = bytes.fold(0, |changed, ((&new, &old), &fixed)| {
             changed | (new ^ old) & fixed
@@ -176,6 +185,8 @@ impl CachedSendHeader {
         if changed != 0 {
             return None;
         }
+
+        // The variable values are used without unescaping, and must not end early at a quote.
         let has_plain_values = self
             .variable_fields
             .iter()
@@ -184,11 +195,12 @@ impl CachedSendHeader {
             return None;
         }
 
-        let queue_id = i32::try_from(digits(header, self.queue_id)?).ok()?;
-        Some((queue_id, digits(header, self.born_timestamp)?))
+        let queue_id = i32::try_from(parse_digits(header, self.queue_id)?).ok()?;
+        Some((queue_id, parse_digits(header, self.born_timestamp)?))
     }
 
-    pub(super) fn repeated<'a>(
+    /// The cache hit for `header`, with the values that [`Self::match_header`] has read from it.
+    pub(super) fn hit<'a>(
         &'a self,
         header: &'a [u8],
         (queue_id, born_timestamp): (i32, i64),
@@ -204,7 +216,7 @@ impl CachedSendHeader {
 
 impl<'a> SendHeaderCacheHit<'a> {
     /// Returns the same as [`SendHeader::parse`], without parsing.
-    pub(super) fn send(self) -> Option<SendHeader<'a>> {
+    pub(super) fn send_header(self) -> Option<SendHeader<'a>> {
         let fixed = &self.cached.fixed_fields;
         Some(SendHeader {
             producer_group: self.cached.producer_group.text(self.header)?,
@@ -247,7 +259,7 @@ fn is_plain(bytes: &[u8]) -> bool {
 }
 
 /// Parses the value at `span`, if it consists only of digits.
-fn digits(header: &[u8], span: HeaderTextSpan) -> Option<i64> {
+fn parse_digits(header: &[u8], span: HeaderTextSpan) -> Option<i64> {
     let text = &header[span.range()];
     if text.is_empty() || !text.iter().all(u8::is_ascii_digit) {
         return None;
@@ -256,7 +268,8 @@ fn digits(header: &[u8], span: HeaderTextSpan) -> Option<i64> {
 }
 
 /// Finds the values of [`CHANGING_PROPERTIES`] that contain no escapes. `raw` is the span of the
-/// properties in `header`, and `text` their unescaped form.
+/// properties in `header`, and `text` their unescaped form: `name 0x01 value 0x02` for each
+/// property.
 ///
 /// Returns each value's span in the header and its offset in `text`.
 fn changing_values(
@@ -267,7 +280,8 @@ fn changing_values(
     let raw_range = raw.range();
     let mut values = Vec::new();
 
-    // The separators are escaped in JSON, so a plain value is a whole run between two escapes.
+    // JSON escapes both separators, so a value without escapes of its own is exactly one run of
+    // bytes between two escapes. Examine each run.
     let mut run_start = raw_range.start;
     while run_start < raw_range.end {
         let next_escape = header[run_start..raw_range.end]
@@ -281,11 +295,13 @@ fn changing_values(
         EscapedHeaderText::new(&header[raw_range.start..run_start], true).append_to(&mut prefix);
         let offset = prefix.len();
 
-        let is_in_text = text.starts_with(&prefix) && text[offset..].starts_with(run);
+        // Keep the run if it appears unchanged in `text`, and is the whole value of a changing
+        // property: the name precedes it, and a separator or the end follows it.
+        let appears_unchanged = text.starts_with(&prefix) && text[offset..].starts_with(run);
         let ends_value = text
             .get(offset + run.len())
             .is_none_or(|byte| *byte == PROPERTY_SEPARATOR);
-        if is_in_text && ends_value && is_plain(run) && ends_with_changing_name(&prefix) {
+        if appears_unchanged && ends_value && is_plain(run) && ends_with_changing_name(&prefix) {
             values.push((HeaderTextSpan::plain(run_start, run_end), offset));
         }
 

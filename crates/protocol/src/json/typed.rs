@@ -25,7 +25,9 @@ use crate::ext::parse_int;
 
 /// Converts `value` to a `T`.
 pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
-    // The first pass records the values that the target types treat as missing.
+    // First pass: only the target type knows whether a blank string is a value or stands for a
+    // missing one. Such strings are recorded and read as placeholders, so the result is valid only
+    // if none was recorded.
     let missing_values = MissingValues::default();
     let deserializer = CoercingJsonDeserializer {
         value,
@@ -37,7 +39,8 @@ pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
     }
 
     if missing_values.contains(value) {
-        // The whole document is empty. A damaged file must not be read as an empty table.
+        // The whole document counts as missing. Fail instead of returning defaults, so that a
+        // damaged file is not read as an empty table.
         return Err(Error::custom("there is no value"));
     }
 
@@ -159,7 +162,7 @@ impl<'a> CoercingJsonDeserializer<'a> {
 
     /// Returns the value as an object. Returns `None` for a blank string and for an empty array,
     /// which PHP and Lua write for an empty object.
-    fn object(self) -> Result<Option<&'a Map<String, Value>>, Error> {
+    fn as_object(self) -> Result<Option<&'a Map<String, Value>>, Error> {
         match self.value {
             Value::Object(object) => Ok(Some(object)),
             Value::Array(items) if items.is_empty() => Ok(None),
@@ -168,10 +171,12 @@ impl<'a> CoercingJsonDeserializer<'a> {
         }
     }
 
-    /// Returns the members of the object that match `fields`. An exact name has priority over a
-    /// similar one.
+    /// Pairs each of a struct's `fields` with the member of the object that matches it. An exact
+    /// name has priority over a similar one.
+    ///
+    /// A blank string or an empty array has no members, and is recorded as missing.
     fn members(self, fields: &'static [&'static str]) -> Result<JsonObjectAccess<'a>, Error> {
-        let Some(object) = self.object()? else {
+        let Some(object) = self.as_object()? else {
             self.missing_values.insert(self.value);
             return Ok(JsonObjectAccess::new(self, Vec::new()));
         };
@@ -287,7 +292,7 @@ impl<'de> de::Deserializer<'de> for CoercingJsonDeserializer<'_> {
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let members = self
-            .object()?
+            .as_object()?
             .into_iter()
             .flatten()
             .map(|(key, value)| (&**key, value))
@@ -304,6 +309,8 @@ impl<'de> de::Deserializer<'de> for CoercingJsonDeserializer<'_> {
         visitor.visit_map(self.members(fields)?)
     }
 
+    /// Reads a variant from its name in any letter case, or from its ordinal as a number or as
+    /// text.
     fn deserialize_enum<V: Visitor<'de>>(
         self,
         name: &'static str,
@@ -312,6 +319,7 @@ impl<'de> de::Deserializer<'de> for CoercingJsonDeserializer<'_> {
     ) -> Result<V::Value, Error> {
         let ordinal = |number: &Number| usize::try_from(number.as_i64()?).ok();
         let variant = match self.value {
+            // The first variant is only a placeholder: the second pass skips this value.
             _ if self.record_if_blank() => variants.first().copied(),
             Value::Number(number) => ordinal(number).and_then(|index| variants.get(index).copied()),
             Value::String(text) => variants
@@ -319,13 +327,14 @@ impl<'de> de::Deserializer<'de> for CoercingJsonDeserializer<'_> {
                 .find(|variant| variant.eq_ignore_ascii_case(text))
                 .or_else(|| variants.get(text.parse::<usize>().ok()?))
                 .copied(),
-            // An enum whose variants contain values.
+            // Any other value, such as the object of a variant with fields, needs no conversion.
             other => return other.clone().deserialize_enum(name, variants, visitor),
         };
 
         match (variant, self.value) {
             (Some(variant), _) => visitor.visit_enum(variant.into_deserializer()),
-            // The type may have a variant for unknown names.
+            // No variant matches. Pass the text on anyway, because the enum may have a catch-all
+            // variant for unknown names.
             (None, Value::String(text)) => visitor.visit_enum(text.as_str().into_deserializer()),
             (None, other) => visitor.visit_enum(other.to_string().into_deserializer()),
         }

@@ -52,6 +52,8 @@ fn full_key(request_code: i32, key: &str) -> &str {
     }
 }
 
+/// Returns the kind of name that the value of an ext field or JSON key holds, or `None` if it holds
+/// no name. A leading `+`, which marks an attribute that is being set, is ignored.
 fn kind_of(key: &str) -> Option<NameKind> {
     match key.strip_prefix('+').unwrap_or(key) {
         "topic"
@@ -68,9 +70,11 @@ fn kind_of(key: &str) -> Option<NameKind> {
 }
 
 impl Namespace {
-    /// Qualifies the names in the ext fields of a request, and removes the namespace fields so that
-    /// the request can be forwarded. Returns the qualified body if the body of this kind of request
-    /// contains names.
+    /// Qualifies the names in the ext fields of a request with the code `request`, and removes the
+    /// namespace fields so that the request can be forwarded.
+    ///
+    /// Two kinds of bodies contain names too: JSON bodies, and batches, in the properties of their
+    /// messages. For these, returns the qualified body. `None` means that the body stays as it is.
     ///
     /// # Errors
     ///
@@ -91,6 +95,7 @@ impl Namespace {
         };
         qualifier.qualify_fields(fields)?;
 
+        // An ordinary send request also carries a batch if its `batch` field is true.
         let is_batch_flag = |(key, value): (&String, &String)| {
             full_key(request, key) == "batch" && parse_bool(value.as_bytes())
         };
@@ -130,6 +135,7 @@ impl RequestQualifier<'_> {
             return Err(NamespaceError::TooManyNames);
         }
 
+        // All namespaces share the reply topic of a cluster, so a reply keeps that topic's name.
         let is_reply = matches!(
             self.request,
             code::SEND_REPLY_MESSAGE | code::SEND_REPLY_MESSAGE_V2
@@ -189,9 +195,12 @@ impl RequestQualifier<'_> {
         Ok(out)
     }
 
-    /// Qualifies the names in a JSON value recursively. `kind` is the kind of name that the value's
-    /// key implies, and `group` is the consumer group of the enclosing objects. The parser has
-    /// already limited the depth.
+    /// Qualifies the names in a JSON value recursively. The recursion is bounded, because the
+    /// parser limits the depth of `value`.
+    ///
+    /// `kind` is the kind of name that the value's key implies, or `None` if the key implies no
+    /// name. `group` is the consumer group that the nearest enclosing object names, which
+    /// [`Namespace::qualify_topic`] needs for POP retry topics.
     fn qualify_json(
         &mut self,
         value: &mut Value,

@@ -105,12 +105,16 @@ impl Namespace {
         let mut out = Vec::with_capacity(records.len());
         let mut rest = records;
         while let Ok(record) = MessageRecordView::parse(rest) {
-            // Copy everything up to the topic length unchanged.
+            // A record starts with its size (4 bytes), and ends with the topic's length (1 or 2
+            // bytes), the topic, the length of the properties (2 bytes) and the properties. Copy
+            // everything before the topic's length unchanged.
             let start = out.len();
             let topic_len_bytes = if record.magic == MAGIC_V1 { 1 } else { 2 };
             let tail_len = topic_len_bytes + record.topic.len() + 2 + record.properties.len();
             out.extend_from_slice(&rest[..record.size - tail_len]);
 
+            // Write the stripped topic. Its length field keeps the width that the magic number
+            // implies.
             let stripped = std::str::from_utf8(record.topic).map(|topic| self.strip(topic));
             let topic = stripped.as_deref().map_or(record.topic, str::as_bytes);
             out.extend_from_slice(&(topic.len() as u16).to_be_bytes()[2 - topic_len_bytes..]);
@@ -123,7 +127,8 @@ impl Namespace {
                 Ok::<_, Infallible>(self.strip(name).into_owned())
             });
 
-            // Fill in the lengths, which are known only now.
+            // Fill in the length of the properties and the size of the record, which are known only
+            // now.
             let size = out.len() - start;
             let properties_len = out.len() - properties_start;
             out[properties_start - 2..properties_start]
@@ -138,7 +143,8 @@ impl Namespace {
     }
 
     /// Removes the namespace from the strings in a JSON body. It edits the text without parsing it,
-    /// so that map keys that are queues keep the form that the client expects.
+    /// because fastjson writes a queue as an object even where it is a map key, and the client
+    /// expects that form.
     fn strip_json(&self, text: &[u8]) -> Vec<u8> {
         let text = String::from_utf8_lossy(text);
         let parts: Vec<_> = text.split('"').map(|part| self.strip(part)).collect();

@@ -8,10 +8,9 @@ use crate::entry::{HardStateStore, RaftEntryLog};
 
 /// A log must have had room for this many ticks before its member may lead again: 2 s.
 const FREE_SPACE_TICKS: u64 = 100;
-/// A member whose log is full waits this many ticks (3 s) beyond its election timeout, so that a
-/// member with room is elected if there is one. If all logs are too full to accept messages, one
-/// member still becomes the leader, so that consumers can read. A member that could not persist its
-/// whole log does not campaign.
+/// A member whose log is full waits this many ticks (3 s) beyond its election timeout before it
+/// campaigns, so that a member with room is elected if there is one. If all logs are full, one
+/// member still becomes the leader after this delay, so that consumers can read.
 const DISK_FULL_DELAY_TICKS: usize = 150;
 
 /// Returns the time without progress after which a disk is considered stalled: 3 s by default. A
@@ -27,7 +26,7 @@ pub enum LeaderIneligibility {
     /// The member is about to stop. This reason does not go away.
     #[error("it is about to stop")]
     Retired,
-    /// The log refused entries a short time ago, mostly because the disk is full.
+    /// The log has recently had no room for entries, usually because the disk is full.
     #[error("its log has no room")]
     NoRoom,
     /// There are entries to persist, and none was persisted for [`stall_timeout`].
@@ -41,10 +40,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     pub fn retire(&mut self) -> Result<(), RaftMemberError> {
         self.is_stopping = true;
         self.track_eligibility();
-        self.follow_up()
+        self.run_follow_ups()
     }
 
-    /// Reports whether the log has room. The caller does this with every tick.
+    /// Tells the member whether its log has room. The caller does this with every tick.
     pub fn set_has_space(&mut self, has_room: bool) {
         if !has_room {
             self.log_full_until_tick = self.ticks_since_start + FREE_SPACE_TICKS;

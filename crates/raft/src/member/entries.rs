@@ -22,11 +22,13 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return Ok(());
         }
         self.propose_frames()?;
-        self.follow_up()
+        self.run_follow_ups()
     }
 
-    /// Proposes the frames that got an index, in batches of about one message each, so that the
-    /// library holds no more than that.
+    /// Proposes the frames that are waiting in the gate. They are proposed in batches of about one
+    /// message each, so that the library never holds more than one batch in memory.
+    ///
+    /// If a batch cannot be proposed, that batch and all later frames are truncated from the log.
     pub(super) fn propose_frames(&mut self) -> Result<(), RaftMemberError> {
         let mut frames = std::mem::take(&mut self.sequenced_entries_buffer);
         self.gate.take(&mut frames);
@@ -39,6 +41,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             proposal.from = self.id;
             proposal.set_entries(batch.iter().map(to_entry).collect::<Vec<_>>().into());
 
+            // The gate has already assigned a term and an index to each frame, so propose the batch
+            // only if the library would assign the same ones.
             let leads_term = self
                 .leadership
                 .is_some_and(|leadership| leadership.term == first.term);
@@ -46,13 +50,15 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 && self.raw_node.raft.raft_log.last_index() + 1 == first.index
                 && self.raw_node.raft.step(proposal).is_ok();
             if !is_accepted {
-                // Neither this batch nor any later frame can become an entry.
+                // Indices have no gaps, so neither this batch nor any later frame can become an
+                // entry. Close the gate while they are truncated.
                 self.gate.close(RaftProposalRejection::Paused);
                 self.drop_frames(rest)?;
-                if self.leadership.is_some()
+
+                let may_reopen_gate = self.leadership.is_some()
                     && self.has_enabled_proposals
-                    && self.leader_transfer.is_none()
-                {
+                    && self.leader_transfer.is_none();
+                if may_reopen_gate {
                     self.open_gate();
                 }
                 break;
@@ -63,6 +69,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             rest = later_frames;
         }
 
+        // Keep the buffer's allocation for the next call.
         frames.clear();
         self.sequenced_entries_buffer = frames;
         Ok(())
@@ -103,8 +110,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.pending_actions.truncated_phy_offset = Some(lowest_position);
     }
 
-    /// Writes new entries, replacing any that the log has from `first_index` on. On the leader their
-    /// frames are already in the log; on a follower they are in `received`.
+    /// Writes new entries, replacing any that the log has from `first_index` on. On the leader
+    /// their frames are already in the log; on a follower they are in `received`.
     pub(super) fn write_entries(
         &mut self,
         first_index: u64,
@@ -118,6 +125,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return self.write_as_leader(entries);
         }
 
+        // A follower appends the received frames, skipping the entries before `first_index`, which
+        // its log already has.
         let received = received.ok_or(RaftMemberError::State(
             "raft accepted entries that were not received",
         ))?;
@@ -162,8 +171,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Adopts the proposed frame of each entry, or appends a frame for an entry that Raft itself has
-    /// created.
+    /// Adopts the proposed frame of each entry, or appends a frame for an entry that Raft itself
+    /// has created.
     #[inline]
     fn write_as_leader(&mut self, entries: &[Entry]) -> Result<(), RaftMemberError> {
         let store = self.raw_node.mut_store();
@@ -178,7 +187,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 continue;
             }
 
-            // An entry without a proposed frame is a membership change or an empty entry.
+            // An entry without a proposed frame is a membership change or an empty entry, and has
+            // no frame in the log yet.
             match self.pending_change.take() {
                 Some(change) if entry.get_entry_type() == EntryType::EntryConfChange => {
                     store.log.append_own(
@@ -223,7 +233,7 @@ pub(super) fn watermark(log: &impl RaftEntryLog, committed: u64) -> Option<RaftC
     };
     let end_phy_offset = base_offset_if_compacted()
         .or_else(|| log.entry(committed).map(|entry| entry.end()))
-        // Retention may have just deleted the entry.
+        // Retention may have deleted the entry since the first check, so check again.
         .or_else(base_offset_if_compacted)?;
     Some(RaftCommitWatermark {
         index: committed,

@@ -14,8 +14,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Passes a follower's heartbeat response to the library, unless the follower has already
     /// responded since the last heartbeat.
     ///
-    /// The library takes each response as a sign that its last entries were lost, and resends them.
-    /// A member that was frozen responds to all heartbeats of that period at once.
+    /// The library takes each response as a sign that the entries it last sent were lost, and
+    /// resends them. A follower that was frozen responds to all heartbeats of that period at once,
+    /// which would cause a burst of resends.
     pub(super) fn step_heartbeat_response(
         &mut self,
         response: Message,
@@ -25,7 +26,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return Ok(());
         }
 
-        // One more message must fit, because those in flight may all be lost.
+        // Widen the window for this step, so that the library can send one more message even if the
+        // narrow window is full: the messages in flight may all be lost.
         self.raw_node
             .raft
             .adjust_max_inflight_msgs(from, MAX_INFLIGHT);
@@ -34,8 +36,11 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Sets how many messages may be in flight to a follower. The library counts messages, not
-    /// bytes, and fills the whole window at once.
+    /// Sets how many messages may be in flight to the follower `to`.
+    ///
+    /// The library counts messages, not bytes, and fills the whole window at once. A follower that
+    /// lacks more than one full message therefore gets a narrow window, which limits how much the
+    /// leader reads in one go.
     pub(super) fn limit_inflight(&mut self, to: u64) {
         let Some(next_index) = self
             .raw_node
@@ -54,6 +59,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             let last_entry = log.entry(last_index)?;
             Some(last_entry.end().saturating_sub(first_entry.phy_offset))
         };
+
+        // If the unsent entries cannot be read, assume that the follower is far behind.
         let is_catching_up =
             next_index <= last_index && unsent_bytes().is_none_or(|bytes| bytes > APPEND_BYTES);
 

@@ -14,6 +14,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Proposes one membership change and returns its index. The change is in force when
     /// [`RaftPendingActions::new_membership`](super::RaftPendingActions::new_membership) reports
     /// it.
+    ///
+    /// The inner error rejects only this request. The outer error means that the member must stop.
     pub fn propose(
         &mut self,
         change: RaftMembershipChange,
@@ -22,14 +24,16 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return Ok(Err(error));
         }
 
-        // Frames that already have an index precede the change. The gate reopens after the change
-        // is written.
+        // Close the gate and propose the frames that already have an index, so that the change can
+        // take the next index. The gate reopens after the change is written.
         self.gate.close(RaftProposalRejection::Paused);
         self.propose_frames()?;
         if self.leadership.is_none() {
             return Ok(Err(RaftAdminRequestError::NotLeader));
         }
 
+        // The library sees only the type of the change and the member's id. `advance` writes the
+        // whole change to the log from `pending_change`.
         let index = self.raw_node.raft.raft_log.last_index() + 1;
         let proposal = to_conf_change(&change);
         self.pending_change = Some(change);
@@ -40,7 +44,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         if self.leadership.is_some() && self.has_enabled_proposals {
             self.open_gate();
         }
-        self.follow_up()?;
+        self.run_follow_ups()?;
         Ok(proposal_result
             .map(|()| index)
             .map_err(|_| RaftAdminRequestError::Busy))
@@ -85,11 +89,13 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                     _ => return Err(RaftAdminRequestError::Member(id)),
                 };
 
+                // As a voter, the learner counts toward the majority, so it must be able to
+                // acknowledge soon.
                 let lag = raft.raft_log.last_index().saturating_sub(progress.matched);
-                if lag > MAX_LAG_ENTRIES
-                    || !self.is_active(id)
-                    || self.recovering_peers.contains(&id)
-                {
+                let is_ready = lag <= MAX_LAG_ENTRIES
+                    && self.is_active(id)
+                    && !self.recovering_peers.contains(&id);
+                if !is_ready {
                     return Err(RaftAdminRequestError::Lagging { id, lag });
                 }
             }
@@ -98,6 +104,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                     return Err(RaftAdminRequestError::Member(id));
                 }
 
+                // A majority of the remaining voters must be reachable, or the group could commit
+                // nothing.
                 let active = next_conf
                     .voters
                     .iter()
@@ -121,6 +129,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return Ok(());
         };
 
+        // A change at or before `conf_index` is already part of the saved configuration, so it is
+        // not applied again.
         for entry in committed_entries {
             let conf_index = self
                 .hard_state()
@@ -134,7 +144,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
         if self.leadership.is_some() && !self.conf().contains(self.id) {
             // An earlier leader has proposed the removal of this member. The library would let it
-            // keep the leadership without accepting proposals.
+            // keep the leadership without accepting proposals, so ask a successor to campaign, and
+            // step down.
             if let Some(to) = self.successor() {
                 self.raw_node.raft.send_timeout_now(to);
             }

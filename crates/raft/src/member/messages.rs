@@ -15,7 +15,11 @@ use crate::storage::{to_conf_state, to_entry};
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Validates an incoming message, records its sender's state, and returns whether the library
-    /// may process it. The library panics on messages that no correct member sends.
+    /// may process it. The checks are needed because the library panics on messages that no correct
+    /// member sends.
+    ///
+    /// Also returns `false` for a valid message that this member cannot act on now, such as an
+    /// append for which the log has no room. The commit index of a heartbeat may be cleared.
     pub(super) fn admit(&mut self, message: &mut RaftPeerMessage, frames: &[u8]) -> bool {
         if message.to != self.id
             || message.from == self.id
@@ -33,7 +37,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         if message.from_incarnation < known_incarnation {
             return false;
         }
-        if self.incarnation_by_peer.len() < 4 * MAX_MEMBERS || known_incarnation > 0 {
+
+        // Remember the sender's session. The table is bounded, because a sender can claim any id.
+        let is_known_sender = known_incarnation > 0;
+        if self.incarnation_by_peer.len() < 4 * MAX_MEMBERS || is_known_sender {
             self.incarnation_by_peer
                 .insert(message.from, message.from_incarnation);
         }
@@ -45,11 +52,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let commit_index = log.committed;
         match message.kind {
             RaftPeerMessageType::Append => {
+                // Entries can be placed only once the start of the log is known, and no entry has a
+                // later term than its leader.
                 if !self.knows_log_start || message.log_term > message.term {
                     return false;
                 }
-                // A leader has every entry that this member has committed, so from the commit index
-                // on, its terms cannot be lower than the committed term.
+                // A leader has every entry that this member has committed. So if the entry that
+                // precedes the new ones is at or after the commit index, its term (`log_term`)
+                // cannot be lower than the term of the last committed entry.
                 if message.index >= commit_index
                     && message.log_term < log.term(commit_index).unwrap_or(0)
                 {
@@ -66,31 +76,36 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                     && (frames.is_empty() || self.log_mut().has_room(frames.len() as u64))
             }
             RaftPeerMessageType::Heartbeat => {
-                // A member that may have lost its tail must not apply the leader's commit index to
-                // its own log.
+                // The leader's commit index assumes that this member still has every entry that it
+                // acknowledged. If it may have lost some, clear the index, so that the heartbeat
+                // commits nothing.
                 if !self.is_recovered() || message.commit > last_index {
                     message.commit = 0;
                 }
                 true
             }
             RaftPeerMessageType::AppendResponse => {
+                // A follower cannot refer to entries that this member does not have.
                 message.index <= last_index && message.reject_hint <= last_index
             }
             RaftPeerMessageType::Snapshot => message.snapshot.as_ref().is_some_and(|snapshot| {
-                !snapshot.membership.voters.is_empty()
-                    && snapshot.compaction_point.term <= message.term
-                    && (snapshot.compaction_point.index == 0)
-                        == (snapshot.compaction_point.term == 0)
+                // Only the point before the very first entry has index 0, and only it has term 0.
+                let point = &snapshot.compaction_point;
+                let is_valid_point =
+                    point.term <= message.term && (point.index == 0) == (point.term == 0);
+                !snapshot.membership.voters.is_empty() && is_valid_point
             }),
             RaftPeerMessageType::TimeoutNow => {
-                message.from == raft.leader_id
-                    && message.term == raft.term
-                    && log.persisted == last_index
+                let is_from_leader = message.from == raft.leader_id && message.term == raft.term;
+                let is_log_persisted = log.persisted == last_index;
+                is_from_leader
+                    && is_log_persisted
                     && self.is_recovered()
                     && self.ineligibility().is_none()
             }
-            // A member that has forgotten its votes grants one only to a request that was sent in
-            // this session. An older request may be older than a vote that it has forgotten.
+            // A member that has forgotten its votes considers only requests that are addressed to
+            // its current session. An older request may belong to an election in which it has
+            // already voted.
             RaftPeerMessageType::Vote
                 if self.data_loss_state() == RaftMemberDataLossState::Empty
                     && message.to_incarnation != self.incarnation() =>
@@ -104,8 +119,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         }
     }
 
-    /// Records that the sender of `message` is active, and whether it is recovering or ineligible to
-    /// lead.
+    /// Records that the sender of `message` is active, and whether it is recovering or ineligible
+    /// to lead.
     #[inline]
     fn record_sender_state(&mut self, message: &RaftPeerMessage) {
         let sender = message.from;
@@ -128,7 +143,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
         // Followers normally learn the commit index with the next entries or the next heartbeat,
         // which halves the number of messages. Recovering members ignore the commit index of
-        // heartbeats, so it is broadcast while there are any.
+        // heartbeats, so while any peer is recovering, each new commit index is broadcast at once.
         self.raw_node
             .skip_bcast_commit(self.recovering_peers.is_empty());
     }
@@ -158,6 +173,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
     /// Converts a message of the library to a [`RaftPeerMessage`] and queues it. Entries become
     /// descriptors, which say where their frames are.
+    ///
+    /// An acknowledgement is held back until its entries are persisted. A message that is outdated,
+    /// or that this member must not send, is dropped.
     pub(super) fn send_raft_message(&mut self, mut raft_message: Message) {
         let Some(kind) = to_kind(raft_message.get_msg_type()) else {
             return;
@@ -181,9 +199,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 let store = self.raw_node.store();
                 let base = store.log.base();
                 let conf = store.hard_state.conf_at(base.index).cloned();
-                // The snapshot is one small message. If it is lost, the next probe shows that.
+
+                // The snapshot is one small message, so report it as delivered at once. If it is
+                // lost, the follower rejects the next append, and the library sends another
+                // snapshot.
                 self.raw_node
                     .report_snapshot(raft_message.to, SnapshotStatus::Finish);
+
+                // Drop the snapshot if the log's base has moved since the library created it.
                 if base.index != raft_message.get_snapshot().get_metadata().index {
                     return;
                 }
@@ -196,6 +219,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 }));
             }
             RaftPeerMessageType::RejoinResponse => {
+                // This is the library's read-index response, which returns the request's context as
+                // the data of an entry.
                 if let Some(entry) = raft_message.take_entries().first() {
                     message.context = entry.data.to_vec();
                 }
@@ -203,6 +228,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             RaftPeerMessageType::Vote | RaftPeerMessageType::PreVote
                 if !self.knows_log_start && self.log().last_index() > 0 =>
             {
+                // A member must not campaign with entries unless it knows where its log starts.
                 return;
             }
             RaftPeerMessageType::VoteResponse if !raft_message.reject => {
@@ -245,7 +271,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 .entry(entry.index)
                 .filter(|stored| stored.term == entry.term)
             else {
-                // The entry has been truncated or compacted in the meantime. The library will retry.
+                // The entry has been truncated or compacted in the meantime. The library will
+                // retry.
                 break;
             };
 
@@ -274,7 +301,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let is_ineligible = self.ineligible_to_lead_since_tick.is_some();
         let hard_state = &self.raw_node.store().hard_state;
 
-        // Votes and acknowledgements must be durable before they are sent.
+        // Terms, votes and acknowledgements must be durable before they are sent. `is_saved` checks
+        // that the hard state has `vote` in the message's term, or has moved on to a later term.
         let is_saved = |vote| {
             hard_state.term > message.term
                 || (hard_state.term, hard_state.vote) == (message.term, vote)
@@ -366,8 +394,9 @@ pub(super) fn to_raft(
         metadata.term = snapshot.compaction_point.term;
         let mut conf = to_conf_state(&snapshot.membership);
         if !snapshot.membership.contains(message.to) {
-            // The receiver was added after the start of the log, and will receive the entry that
-            // adds it. Until then it is a learner.
+            // The receiver was added after the start of the log, but the library ignores a snapshot
+            // whose configuration lacks the receiver. List it as a learner until it receives the
+            // entry that adds it.
             conf.mut_learners().push(message.to);
         }
         metadata.set_conf_state(conf);

@@ -13,8 +13,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     pub(super) fn recover(&mut self) -> Result<(), RaftMemberError> {
         let raft = &mut self.raw_node.raft;
         if raft.vote == 0 && raft.leader_id != 0 {
-            // The member may have voted in this term before its volume was emptied. It must not
-            // vote for another candidate.
+            // The member may have voted in this term before its volume was emptied. Record a vote
+            // for the leader, so that it cannot vote for another candidate in this term.
             raft.vote = raft.leader_id;
         }
         self.raw_node.mut_store().hard_state.data_loss_state = RaftMemberDataLossState::Recovered;
@@ -22,9 +22,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.save()
     }
 
-    /// Raises this member's incarnation above `earlier_incarnation`. That number belongs to a
-    /// session from before the volume was emptied, and is higher because the clock was set back.
-    /// Members that know it would drop the messages of the current session.
+    /// Raises this member's incarnation above `earlier_incarnation`, which a peer remembers from a
+    /// session before the volume was emptied. That number can be higher than the current one if the
+    /// clock was set back, and the peer would then drop the messages of the current session.
     pub(super) fn bump_incarnation(
         &mut self,
         earlier_incarnation: u64,
@@ -40,29 +40,30 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         context
     }
 
-    /// Tells the leader that this member may have lost entries or votes, and asks for the commit
-    /// index.
+    /// Tells the leader that this member may have lost entries or votes, and asks for the index
+    /// that it must reach. Does nothing if the member has recovered, has the response of the
+    /// current leader, or has asked very recently.
     pub(super) fn request_rejoin(&mut self) {
         let has_response = self.knows_log_start
             && self
                 .recovery_target
                 .is_some_and(|(_, term)| term == self.raw_node.raft.term);
-        // The request is not repeated with each heartbeat, because the leader needs a round of
-        // heartbeats for its response.
-        if self.is_recovered()
-            || has_response
-            || self.ticks_since_start < self.read_index_request_tick + HEARTBEAT_TICKS as u64
-        {
+        // The leader needs a round of heartbeats for its response, so ask at most once per round.
+        let has_asked_recently =
+            self.ticks_since_start < self.last_rejoin_request_tick + HEARTBEAT_TICKS as u64;
+        if self.is_recovered() || has_response || has_asked_recently {
             return;
         }
 
-        self.read_index_request_tick = self.ticks_since_start;
+        self.last_rejoin_request_tick = self.ticks_since_start;
         let mut request = RaftPeerMessage::new(
             RaftPeerMessageType::Rejoin,
             self.id,
             self.raw_node.raft.leader_id,
         );
         request.term = self.raw_node.raft.term;
+
+        // The leader resumes sending after `index`. 0 asks for the log from its start.
         request.index = if self.knows_log_start {
             self.log().last_index()
         } else {
@@ -80,10 +81,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         request: &RaftPeerMessage,
     ) -> Result<(), RaftMemberError> {
         let from = request.from;
-        if self.leadership.is_none()
-            || request.term != self.raw_node.raft.term
-            || request.context.is_empty()
-        {
+        let leads_request_term =
+            self.leadership.is_some() && request.term == self.raw_node.raft.term;
+        // Without a context, the follower could not match the response to its session.
+        if !leads_request_term || request.context.is_empty() {
             return Ok(());
         }
 
@@ -94,18 +95,21 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         };
         progress.recent_active = true;
 
+        // A follower with an empty log accepts no entries until it has been told where the log
+        // starts. If it asks and has acknowledged nothing, an earlier message with that start may
+        // have been lost.
         let has_empty_log = request.sender_started_with_empty_disk && request.index == 0;
-        // If the follower still asks from the beginning, the message with the start of the log was
-        // lost.
-        let was_log_start_lost = has_empty_log && progress.matched == 0;
+        let may_have_missed_log_start = has_empty_log && progress.matched == 0;
         if has_empty_log {
             self.send_first_membership(from);
         }
 
-        // Reset the follower's progress, normally only once per session.
+        // Forget what the follower has acknowledged, and probe from the last index that it reports.
+        // This happens once per session, and again whenever the follower may have missed the start
+        // of the log.
         let is_new_session =
             self.rejoined_incarnation_by_peer.get(&from) != Some(&request.from_incarnation);
-        if was_log_start_lost || is_new_session {
+        if may_have_missed_log_start || is_new_session {
             self.rejoined_incarnation_by_peer
                 .insert(from, request.from_incarnation);
             if let Some(progress) = self.raw_node.raft.mut_prs().get_mut(from) {
@@ -116,12 +120,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.raw_node.raft.send_append(from);
         }
 
+        // A follower that has also forgotten its votes must reach a new entry, not just the commit
+        // index.
         if request.sender_started_with_empty_disk {
             return self.respond_to_empty_member(request);
         }
 
-        // The library responds with the commit index once a round of heartbeats has confirmed the
-        // leadership.
+        // Any other follower must reach the commit index. Ask for it with a read-index request, to
+        // which the library responds once a round of heartbeats has confirmed the leadership.
         let mut read_index_request = Message::default();
         read_index_request.set_msg_type(MessageType::MsgReadIndex);
         read_index_request.from = from;
@@ -135,8 +141,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.step_raft(read_index_request)
     }
 
-    /// Sends the group's first configuration to a follower with an empty log. If the leader's log has
-    /// been compacted, the library sends a snapshot instead.
+    /// Sends the group's first configuration to a follower with an empty log. If the leader's log
+    /// has been compacted, the library sends a snapshot instead.
     fn send_first_membership(&mut self, follower: u64) {
         let base = self.log().base();
         if base.index == 0
@@ -162,10 +168,12 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         &mut self,
         request: &RaftPeerMessage,
     ) -> Result<(), RaftMemberError> {
+        // No entry can be proposed now. The member will repeat its request.
         if !self.has_enabled_proposals || self.leader_transfer.is_some() {
             return Ok(());
         }
 
+        // Propose one entry per session of the member. Repeated requests get the same index.
         let index = match self.catch_up_target_by_empty_peer.get(&request.from) {
             Some(&(incarnation, index)) if incarnation == request.from_incarnation => index,
             _ => {
@@ -207,8 +215,12 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(proposal_result.is_ok().then_some(index))
     }
 
-    /// Adopts the group's first configuration, which the leader sends to a member with an empty
-    /// volume.
+    /// Adopts the group's first configuration, which the leader sends as a snapshot at index 0 to a
+    /// member with an empty volume. The member then knows where its log starts, and accepts
+    /// entries.
+    ///
+    /// The message is ignored unless this member is still waiting for it and it comes from the
+    /// current leader.
     pub(super) fn adopt_first_membership(
         &mut self,
         message: &RaftPeerMessage,
@@ -218,15 +230,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         };
         let raft = &self.raw_node.raft;
         let is_log_empty = self.log().last_index() == 0 && raft.raft_log.committed == 0;
-        if self.knows_log_start
-            || !is_log_empty
-            || message.term != raft.term
-            || message.from != raft.leader_id
-        {
+        let needs_log_start = !self.knows_log_start && is_log_empty;
+        let is_from_leader = message.term == raft.term && message.from == raft.leader_id;
+        if !needs_log_start || !is_from_leader {
             return Ok(());
         }
 
-        // Change the library's configuration to the received one, a member at a time.
+        // Change the library's configuration to the received one, a member at a time. Removals come
+        // last, because the library rejects a configuration without voters.
         let old_membership = self.conf().clone();
         let learners = snapshot
             .membership
@@ -265,13 +276,16 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         &mut self,
         snapshot: &RaftSnapshotMetadata,
     ) -> Result<(), RaftMemberError> {
+        // The old entries will never be persisted, so drop their acknowledgements and stop waiting
+        // for them.
         self.acks_awaiting_persist.clear();
         for ready in &mut self.unpersisted_readies {
             ready.last_index = 0;
         }
 
+        // If the log has entries, the caller must learn that all of them are truncated. Report the
+        // position of the base, which is known without reading an entry.
         let store = self.raw_node.mut_store();
-        // Use the base as the truncation point, so that no entry has to be readable.
         let base = store.log.base();
         let truncation_offset = (store.log.last_index() > base.index).then_some(base.phy_offset);
 
@@ -299,8 +313,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.save()
     }
 
-    /// Lets this member vote and acknowledge again when it has caught up with what it may have
-    /// lost.
+    /// Lets a recovering member vote and acknowledge again if it has caught up with the leader's
+    /// recovery target, or follows a leader that was elected unanimously.
     pub(super) fn check_recovery(&mut self) -> Result<(), RaftMemberError> {
         if self.is_recovered() || !self.knows_log_start {
             return Ok(());
@@ -311,16 +325,18 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let has_lost_votes = self.data_loss_state() == RaftMemberDataLossState::Empty;
 
         // The member has committed and persisted the index that the leader named in its rejoin
-        // response.
+        // response. If the member has lost its votes, that index is a new entry of the leader, and
+        // must still have that leader's term. If the entry is compacted, the term of the base is
+        // checked instead.
         let has_caught_up = self.recovery_target.is_some_and(|(index, term)| {
             index <= raft.raft_log.committed
                 && index <= log.persisted()
                 && (!has_lost_votes || log.term(index.max(log.base().index)) == Some(term))
         });
 
-        // All voters voted for the leader, including this member in this session. So no member has
-        // more entries than the leader had, and an entry of the leader's term is accepted only
-        // after all of those entries.
+        // All voters voted for the leader, including this member in this session, so no member had
+        // more entries than the leader. If this member's last entry is from the leader's term, it
+        // also has all of the leader's earlier entries.
         let follows_unanimous_leader = raft.leader_id != 0
             && self.unanimous_election_term == Some(raft.term)
             && self.granted_vote == Some((raft.term, raft.leader_id))

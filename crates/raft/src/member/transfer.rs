@@ -4,20 +4,21 @@ use super::{MAX_LAG_ENTRIES, RaftAdminRequestError, RaftMember};
 use crate::entry::{HardStateStore, RaftEntryLog};
 use crate::gate::RaftProposalRejection;
 
-/// The ticks between an election and the first offer of the leadership to the preferred member: 1
-/// s.
+/// The ticks (1 s) between an election and the first offer of the leadership to the preferred
+/// member.
 pub(super) const FIRST_OFFER_TICKS: u64 = 50;
 /// The ticks until the leadership is offered again after a member was not ready for it: 140 ms.
-pub(super) const OFFER_TICKS: u64 = 7;
+pub(super) const OFFER_RETRY_TICKS: u64 = 7;
 /// The ticks until the leadership is offered again after the preferred member failed to take over:
 /// 10 s.
-pub(super) const PREFER_TICKS: u64 = 500;
+pub(super) const FAILED_TAKEOVER_RETRY_TICKS: u64 = 500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LeaderTransferState {
-    /// The gate is closed, and entries are still to be committed.
+    /// The gate is closed. The leader waits, up to the tick `until`, for all entries to be
+    /// committed and to reach the successor `to`.
     Draining { to: u64, until: u64 },
-    /// The successor was asked to take over.
+    /// The successor was asked to take over, and has until the tick `until` to do so.
     Asked { until: u64 },
 }
 
@@ -42,7 +43,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             _ => return Err(RaftAdminRequestError::Member(to)),
         };
         if self.peers_ineligible_to_lead.contains(&to) {
-            return Err(RaftAdminRequestError::Unfit(to));
+            return Err(RaftAdminRequestError::Ineligible(to));
         }
         let lag = raft.raft_log.last_index() - progress.matched;
         if !self.is_active(to) || lag > MAX_LAG_ENTRIES || self.recovering_peers.contains(&to) {
@@ -63,9 +64,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.election_ticks() / 4
     }
 
-    /// The ticks for which the gate stays closed after the successor was asked to take over. That
-    /// request cannot be withdrawn, so a late takeover leaves the outcome of all later send
-    /// requests unknown.
+    /// The ticks for which the gate stays closed after the successor was asked to take over. The
+    /// request to take over cannot be withdrawn: if the successor acts on it after the gate has
+    /// reopened, the send requests accepted since then have an unknown outcome.
     pub(super) fn takeover_ticks(&self) -> u64 {
         self.election_ticks() / 2
     }

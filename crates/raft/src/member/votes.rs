@@ -10,12 +10,12 @@ use super::{LEADERLESS_ELECTION_TICKS, RaftMember, RaftMemberError};
 use crate::entry::{HardStateStore, RaftEntryLog};
 use crate::message::{RaftPeerMessage, RaftPeerMessageType};
 
-/// If too few voters may acknowledge, the leader steps down after this many ticks: 1 s. All of them
-/// can vote in the next election.
+/// If too few voters may acknowledge, the leader steps down after this many ticks (1 s). The
+/// recovering voters can still take part in the next election.
 const UNRECOVERED_TICKS: u64 = 50;
 /// A member that loses the connection to its leader campaigns after a random delay of up to this
 /// many ticks, so that two members rarely campaign at once.
-const LOST_TICKS: u64 = 5;
+const MAX_CAMPAIGN_DELAY_TICKS: u64 = 5;
 
 /// The votes that this member got in one election.
 #[derive(Debug, Default)]
@@ -31,13 +31,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// member campaigns soon, unless another message from the leader arrives. If this member is the
     /// leader, it does not offer the leadership to `id` until a message from `id` arrives.
     pub fn peer_lost(&mut self, id: u64) {
-        let jitter = 1 + self.next_random() % LOST_TICKS;
+        let jitter = 1 + self.next_random() % MAX_CAMPAIGN_DELAY_TICKS;
         let election_ticks = self.election_ticks() as usize;
         let raft = &mut self.raw_node.raft;
         if raft.state == StateRole::Leader {
             self.raw_node.report_unreachable(id);
             self.last_heard_tick_by_peer.remove(&id);
         } else if raft.leader_id == id && raft.election_elapsed < election_ticks {
+            // Treat the minimum timeout as elapsed, so that only the jitter remains.
             raft.election_elapsed = election_ticks;
             self.random_election_timeout_ticks = election_ticks + jitter as usize;
             raft.set_randomized_election_timeout(self.random_election_timeout_ticks);
@@ -48,8 +49,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// begins (`has_timer_fired`). The library's own timeout is overwritten, because its generator
     /// has no seed and it does not draw for each campaign.
     ///
-    /// The library has only one minimum timeout. To shorten it while no leader is known, most of it
-    /// is treated as already elapsed.
+    /// While no leader is known, the minimum timeout should be only [`LEADERLESS_ELECTION_TICKS`].
+    /// The library has just one minimum, so the difference is treated as already elapsed.
     pub(super) fn randomize_election_timeout(&mut self, has_timer_fired: bool) {
         let election_ticks = self.election_ticks() as usize;
         let raft = &self.raw_node.raft;
@@ -79,7 +80,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// vote and acknowledge. Otherwise it is deferred until all voters have granted their votes.
     pub(super) fn count_vote(&mut self, response: RaftPeerMessage) -> Result<(), RaftMemberError> {
         let raft = &self.raw_node.raft;
-        // A pre-vote is for the next term.
+        // Ignore the vote unless it comes from a voter and belongs to the current election. A
+        // pre-vote is for the next term. A leader still counts late votes, which can make its
+        // election unanimous.
         let is_current_election = match response.kind {
             RaftPeerMessageType::PreVoteResponse => {
                 raft.state == StateRole::PreCandidate && response.term == raft.term + 1
@@ -90,12 +93,13 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             }
         };
         if !is_current_election || !raft.prs().conf().voters().contains(response.from) {
-            // Such a response could matter only if it had a newer term, and a granted vote never
-            // has a term that this member has not asked for.
+            // The library need not see the response either. Only a newer term would matter to it,
+            // and a granted vote always has a term that this member has asked for.
             return Ok(());
         }
 
-        // Start a new tally for each pre-vote and each vote.
+        // Start a new tally when the term changes, or when the election moves from pre-votes to
+        // votes.
         if (self.votes.term, self.votes.kind) != (response.term, Some(response.kind)) {
             self.votes = VoteTally {
                 term: response.term,
@@ -118,6 +122,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.unanimous_election_term = Some(response.term);
         }
 
+        // Once all voters agree, the deferred votes take effect too.
         let vote = to_raft(response, &[], None);
         if is_unanimous {
             for deferred_vote in std::mem::take(&mut self.votes.deferred_vote_responses) {
@@ -132,9 +137,11 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Steps down if too few voters may acknowledge. This leader could commit nothing, so no voter
-    /// could recover under it. All voters can take part in a new election, and its winner has the
-    /// longest log.
+    /// Steps down if too few voters have been allowed to acknowledge for [`UNRECOVERED_TICKS`].
+    ///
+    /// Such a leader can commit nothing, so no voter can recover under it. A new election resolves
+    /// this: a candidate for which all voters vote has the best log, and its voters can then
+    /// recover.
     pub(super) fn step_down_without_recovered_quorum(&mut self) -> Result<(), RaftMemberError> {
         let voters = &self.conf().voters;
         let recovered_count = voters

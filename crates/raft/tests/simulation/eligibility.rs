@@ -77,7 +77,7 @@ fn a_member_with_a_full_disk_declines_to_lead_and_leaves_the_election_to_others(
         world.for_ms(300);
         assert_eq!(
             world.member(leader).transfer(full),
-            Err(RaftAdminRequestError::Unfit(full))
+            Err(RaftAdminRequestError::Ineligible(full))
         );
         assert_eq!(world.member(leader).successor(), Some(third));
 

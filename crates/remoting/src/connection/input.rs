@@ -80,7 +80,9 @@ impl ConnectionReadBuffer {
         self.memory.is_some()
     }
 
-    /// The pool whose memory is held until the peer sends the rest of a frame.
+    /// Returns the pool whose memory this buffer holds until the peer sends the rest of a frame.
+    /// Returns `None` if the buffer is empty, is not charged to a pool, or is itself waiting for
+    /// memory.
     pub(super) fn blocked_pool(&self) -> Option<&MemoryPool> {
         let is_blocked = !self.bytes.is_empty() && self.pending_reservation.is_none();
         if is_blocked {
@@ -90,7 +92,8 @@ impl ConnectionReadBuffer {
         }
     }
 
-    /// Makes room for the frame that has filled the buffer. Its length must have been checked.
+    /// Grows the full buffer so that its first frame fits, waiting for memory from `pool` if the
+    /// frame is not small. The caller must have checked the frame's length field against the limit.
     pub(super) fn poll_grow(&mut self, cx: &mut Context<'_>, pool: &MemoryPool) -> Poll<()> {
         let length_field = self.bytes.first_chunk().copied().unwrap_or_default();
         let length = 4 + u32::from_be_bytes(length_field) as usize;
@@ -103,6 +106,10 @@ impl ConnectionReadBuffer {
             self.bytes.capacity() <= MAX_RETAINED_BUFFER,
             "a task that waits for memory holds only a spare buffer"
         );
+
+        // Start the reservation, or continue the one from an earlier poll. A connection whose
+        // responses are forwarded uses its own pool instead, and a large frame first waits until
+        // the previous large frame has been forwarded.
         let reservation = self.pending_reservation.get_or_insert_with(|| {
             let (pool, large_frame_lock) = match self.forwarded_response_budget.clone() {
                 Some(budget) => (
@@ -168,10 +175,10 @@ impl ConnectionReadBuffer {
     fn adjust_capacity(&mut self, was_full: bool, pool: &MemoryPool) {
         let capacity = self.bytes.capacity();
         let is_needed_elsewhere = |memory: &MemoryReservation| !memory.pool().has_spare();
-        if self.forwarded_response_budget.is_some()
+        let should_shrink = self.forwarded_response_budget.is_some()
             || capacity > MAX_RETAINED_BUFFER
-            || self.memory.as_ref().is_some_and(is_needed_elsewhere)
-        {
+            || self.memory.as_ref().is_some_and(is_needed_elsewhere);
+        if should_shrink {
             self.release_spare();
         } else if was_full && capacity < READ_BUFFER_BUSY {
             let doubled = (2 * capacity).min(READ_BUFFER_BUSY);

@@ -53,13 +53,13 @@ impl ConnectionWriteQueue {
         self.finished_chunks.front().map_or(&self.tail, |part| part)
     }
 
-    /// Removes bytes of [`ConnectionWriteQueue::front`].
+    /// Removes the first `count` bytes of [`ConnectionWriteQueue::front`], which have been sent.
     #[inline]
     pub(super) fn advance(&mut self, count: usize) {
         if self.finished_chunk_bytes == 0 && count == self.tail.len() {
             self.tail.clear();
             if self.accounted_tail_capacity > SMALL_BYTES {
-                self.recount();
+                self.trim_and_charge_tail();
             }
         } else {
             self.advance_chunk(count);
@@ -81,14 +81,14 @@ impl ConnectionWriteQueue {
 
     /// Updates the charge for `tail`. Call this after writing to `tail`.
     #[inline]
-    pub(super) fn count(&mut self) {
+    pub(super) fn update_charge(&mut self) {
         if self.tail.capacity() != self.accounted_tail_capacity {
-            self.recount();
+            self.trim_and_charge_tail();
         }
     }
 
     /// Frees an empty `tail` that should not be kept, and charges its capacity unless it is small.
-    fn recount(&mut self) {
+    fn trim_and_charge_tail(&mut self) {
         let is_spare = self.tail.is_empty() && self.tail.capacity() > SMALL_BYTES;
         if is_spare
             && (self.tail.capacity() > MAX_RETAINED_BUFFER || !self.memory.pool().has_spare())
@@ -109,7 +109,7 @@ impl ConnectionWriteQueue {
     pub(super) fn release_spare(&mut self) {
         if self.tail.is_empty() && self.memory.bytes() > 0 {
             self.tail = BytesMut::new();
-            self.recount();
+            self.trim_and_charge_tail();
         }
     }
 
@@ -126,7 +126,7 @@ impl ConnectionWriteQueue {
     fn seal(&mut self) {
         if !self.tail.is_empty() {
             let tail = std::mem::take(&mut self.tail);
-            self.recount();
+            self.trim_and_charge_tail();
             self.finished_chunk_bytes += tail.len();
             let memory = self.memory.pool().charge(tail.capacity());
             self.finished_chunks.push_back(memory.attach(tail));
@@ -138,6 +138,8 @@ impl ConnectionWriteQueue {
         if self.is_empty() {
             return std::mem::swap(self, other);
         }
+
+        // Move a large tail as a chunk. Only a small one is copied.
         if other.accounted_tail_capacity > SMALL_BYTES {
             other.seal();
         }
@@ -149,7 +151,7 @@ impl ConnectionWriteQueue {
             .for_each(|chunk| self.push(chunk));
         self.tail.extend_from_slice(&other.tail);
         other.tail.clear();
-        self.count();
+        self.update_charge();
     }
 
     /// Removes everything.

@@ -26,9 +26,9 @@ pub struct ServerConfig {
     /// The maximum number of open connections. A further connection replaces the oldest one whose
     /// peer has not identified itself, or is closed at once if there is none. Default: 10,000.
     pub max_connections: usize,
-    /// Tells whether a request code is one that other servers or administrators send. When clients
-    /// have used up their share of file descriptors, a few more connections are accepted, and stay
-    /// open if their first request has such a code. Default: no extra connections are accepted.
+    /// Recognizes the request codes that other servers or administrators send. When clients have
+    /// used up their share of file descriptors, a few more connections are accepted, and stay open
+    /// only if their first request has such a code. Default: no extra connections are accepted.
     pub is_server_request: Option<fn(i32) -> bool>,
     /// A connection is closed if no byte was transferred for this long, or if a frame is still
     /// incomplete after this time. Default: 120 s, as upstream.
@@ -104,7 +104,8 @@ pub trait RemotingService: Send + Sync + 'static {
         out: &mut BytesMut,
     );
 
-    /// Called once after the last complete frame of a read, for work that concerns all of them.
+    /// Called once after the last complete frame of a read, for work that concerns all frames of
+    /// that read.
     fn batch_end(
         &self,
         _connection: &Arc<Connection>,
@@ -113,8 +114,8 @@ pub trait RemotingService: Send + Sync + 'static {
     ) {
     }
 
-    /// Returns when [`Self::on_timer`] is due, for requests that the service has set aside. Called
-    /// after each [`Self::batch_end`].
+    /// Returns the time at which [`Self::on_timer`] is due, or `None` if the service has no
+    /// requests set aside. Called after each [`Self::batch_end`].
     fn timer(&self, _local: &Self::ConnectionState) -> Option<Instant> {
         None
     }

@@ -55,16 +55,17 @@ fn restricted_provider(settings: &TlsSettings) -> Result<Arc<CryptoProvider>, Tl
     Ok(Arc::new(provider))
 }
 
-/// Loads the server side for client connections.
+/// Loads the server configuration for ports that clients connect to.
 pub(super) fn server(
     settings: &TlsSettings,
 ) -> Result<LoadedTlsConfig<ServerConfig>, TlsSetupError> {
     match settings.client_auth {
-        // Other servers are recognized by their certificates on this port too.
+        // Other servers connect to this port too, and are recognized by their certificates. So ask
+        // every peer for a certificate and verify it, but admit clients that have none.
         ClientAuth::None | ClientAuth::Optional if settings.requires_cert_from_servers => {
-            server_for(settings, ClientAuth::Optional, true)
+            load_server_config(settings, ClientAuth::Optional, true)
         }
-        client_auth => server_for(
+        client_auth => load_server_config(
             settings,
             client_auth,
             settings.server.verifies_peer || settings.requires_cert_from_servers,
@@ -72,43 +73,50 @@ pub(super) fn server(
     }
 }
 
-/// Loads the server side for slaves and members of a replica group, which must all present a
-/// certificate.
+/// Loads the server configuration for slaves and members of a replica group, which must all present
+/// a certificate.
 pub(super) fn server_for_peers(
     settings: &TlsSettings,
 ) -> Result<LoadedTlsConfig<ServerConfig>, TlsSetupError> {
-    server_for(settings, ClientAuth::Require, true)
+    load_server_config(settings, ClientAuth::Require, true)
 }
 
-/// Loads a server side. Client certificates are checked only if `verifies_clients` is set.
-fn server_for(
+/// Loads a server configuration. `client_auth` says whether clients are asked for a certificate.
+/// Their certificates are verified if `verifies_clients` is set; otherwise any certificate is
+/// accepted.
+fn load_server_config(
     settings: &TlsSettings,
     client_auth: ClientAuth,
     verifies_clients: bool,
 ) -> Result<LoadedTlsConfig<ServerConfig>, TlsSetupError> {
     let provider = restricted_provider(settings)?;
+
+    // The server's own certificate is generated in test mode, and otherwise read from files.
     let identity = if settings.test_mode {
         self_signed_certificate(&provider)?
     } else {
-        identity(&settings.server, &SERVER_KEYS, &provider)?.ok_or(TlsSetupError::Missing(
-            SERVER_KEYS.certificate,
-            "tls.test.mode.enable=false",
-        ))?
+        load_identity(&settings.server, &SERVER_SETTING_NAMES, &provider)?.ok_or(
+            TlsSetupError::Missing(
+                SERVER_SETTING_NAMES.certificate,
+                "tls.test.mode.enable=false",
+            ),
+        )?
     };
-    let expires = if settings.test_mode {
+    let expiry_unix_secs = if settings.test_mode {
         None
     } else {
         identity.cert.first().and_then(|leaf| not_after(leaf))
     };
 
+    // Choose how to treat client certificates: ask for none, verify them, or accept any.
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()?;
-    let mut server_verifier = None;
+    let mut peer_server_verifier = None;
     let builder = match client_auth {
         ClientAuth::None => builder.with_no_client_auth(),
         _ if verifies_clients => {
             let verifiers = peer_verifiers(&settings.server, client_auth, provider)?;
-            server_verifier = Some(verifiers.servers);
+            peer_server_verifier = Some(verifiers.servers);
             builder.with_client_cert_verifier(verifiers.clients)
         }
         _ => builder.with_client_cert_verifier(Arc::new(NoCertVerification {
@@ -122,8 +130,8 @@ fn server_for(
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(LoadedTlsConfig {
         config: Arc::new(config),
-        certificate_expiry_unix_secs: expires,
-        peer_server_cert_verifier: server_verifier,
+        certificate_expiry_unix_secs: expiry_unix_secs,
+        peer_server_cert_verifier: peer_server_verifier,
     })
 }
 
@@ -135,7 +143,7 @@ struct PeerVerifiers {
     servers: Arc<WebPkiServerVerifier>,
 }
 
-/// Builds the verifiers of a server side from its trusted CA files.
+/// Builds the verifiers for connecting peers from the server's trusted CA files.
 fn peer_verifiers(
     files: &TlsCertificateSettings,
     client_auth: ClientAuth,
@@ -145,7 +153,7 @@ fn peer_verifiers(
         .trusted_ca_file
         .as_ref()
         .ok_or(TlsSetupError::Missing(
-            SERVER_KEYS.trusted_ca,
+            SERVER_SETTING_NAMES.trusted_ca,
             "tls.server.authClient=true or tls.server.authPeers=true",
         ))?;
     let roots = roots(ca_path, files.extra_trusted_ca_file.as_ref())?;
@@ -166,7 +174,7 @@ fn peer_verifiers(
 
 /// Whether a certificate chain that a connecting peer presented is also valid for a server. It is
 /// not if its extended key usage allows only client authentication.
-pub(super) fn is_of_server(
+pub(super) fn is_server_certificate(
     verifier: Arc<WebPkiServerVerifier>,
     chain: &[CertificateDer<'_>],
 ) -> bool {
@@ -178,11 +186,11 @@ pub(super) fn is_of_server(
     })
 }
 
-/// Loads the client side, for outgoing connections.
+/// Loads the client configuration, for outgoing connections.
 pub(super) fn client(
     settings: &TlsSettings,
 ) -> Result<LoadedTlsConfig<ClientConfig>, TlsSetupError> {
-    let identity = identity(&settings.client, &CLIENT_KEYS, &provider())?;
+    let identity = load_identity(&settings.client, &CLIENT_SETTING_NAMES, &provider())?;
 
     let trust = if settings.client.verifies_peer {
         let path = settings
@@ -190,7 +198,7 @@ pub(super) fn client(
             .trusted_ca_file
             .as_ref()
             .ok_or(TlsSetupError::Missing(
-                CLIENT_KEYS.trusted_ca,
+                CLIENT_SETTING_NAMES.trusted_ca,
                 "tls.client.authServer=true",
             ))?;
         Some((
@@ -201,14 +209,14 @@ pub(super) fn client(
         None
     };
 
-    client_with(restricted_provider(settings)?, identity, trust)
+    build_client_config(restricted_provider(settings)?, identity, trust)
 }
 
 /// Like [`client`], but from PEM texts in memory.
 pub(super) fn client_from_pem(
     bundle: &ClientTlsPemBundle,
 ) -> Result<LoadedTlsConfig<ClientConfig>, TlsSetupError> {
-    // These paths only name the texts in error messages.
+    // No files are read. These paths only identify the PEM texts in error messages.
     let certificate_path = Path::new("tls.crt");
     let key_path = Path::new("tls.key");
     let chain = parse_certificates(certificate_path, bundle.certificate.as_bytes())?;
@@ -219,7 +227,7 @@ pub(super) fn client_from_pem(
         key_text,
         "",
         key_path,
-        &CLIENT_KEYS,
+        &CLIENT_SETTING_NAMES,
         &provider(),
     )?;
 
@@ -230,7 +238,7 @@ pub(super) fn client_from_pem(
         }
         None => None,
     };
-    client_with(provider(), Some(identity), trust)
+    build_client_config(provider(), Some(identity), trust)
 }
 
 /// Checks that servers that share this certificate, key and CA accept each other at `now` (seconds
@@ -240,6 +248,7 @@ pub(super) fn client_from_pem(
 ///
 /// If the bundle is unusable, or the certificate is not valid for both roles at `now`.
 pub fn verify_mutual(bundle: &ClientTlsPemBundle, now: i64) -> Result<(), TlsSetupError> {
+    // Check that the bundle can be loaded at all, and that the key belongs to the certificate.
     client_from_pem(bundle)?;
 
     let certificate_path = Path::new("tls.crt");
@@ -256,6 +265,8 @@ pub fn verify_mutual(bundle: &ClientTlsPemBundle, now: i64) -> Result<(), TlsSet
         .build()
         .map_err(|error| unusable(ca_path, error))?;
 
+    // Verify the certificate in both roles. The chain is never empty and begins with the leaf. The
+    // host name is a placeholder, because names are not checked.
     let now = UnixTime::since_unix_epoch(Duration::from_secs(now.try_into().unwrap_or(0)));
     SkipHostnameVerification(server_verifier)
         .verify_server_cert(
@@ -268,8 +279,8 @@ pub fn verify_mutual(bundle: &ClientTlsPemBundle, now: i64) -> Result<(), TlsSet
         .and_then(|_| client_verifier.verify_client_cert(&chain[0], &chain[1..], now))
         .map(drop)
         .map_err(|error| match error {
-            // These errors contain the current time, so a status that quoted them would never stop
-            // changing.
+            // Use a fixed text, because these errors contain the current time. The operator quotes
+            // the message in a resource's status, which would otherwise change at every check.
             RustlsError::InvalidCertificate(
                 CertificateError::ExpiredContext { .. }
                 | CertificateError::NotValidYetContext { .. },
@@ -281,9 +292,11 @@ pub fn verify_mutual(bundle: &ClientTlsPemBundle, now: i64) -> Result<(), TlsSet
         })
 }
 
-/// Builds a client side. `trust` holds the CA certificates and their path for error messages;
-/// without it, every server is accepted.
-fn client_with(
+/// Builds a client configuration that presents `identity` to servers, if there is one.
+///
+/// `trust` holds the CA certificates that servers are verified against, and their path for error
+/// messages. Without it, every server is accepted.
+fn build_client_config(
     provider: Arc<CryptoProvider>,
     identity: Option<CertifiedKey>,
     trust: Option<(Arc<RootCertStore>, &Path)>,
@@ -307,7 +320,7 @@ fn client_with(
         .with_custom_certificate_verifier(verifier);
 
     let leaf = identity.as_ref().and_then(|identity| identity.cert.first());
-    let expires = leaf.and_then(|leaf| not_after(leaf));
+    let expiry_unix_secs = leaf.and_then(|leaf| not_after(leaf));
     let config = match identity {
         Some(identity) => {
             builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
@@ -316,13 +329,13 @@ fn client_with(
     };
     Ok(LoadedTlsConfig {
         config: Arc::new(config),
-        certificate_expiry_unix_secs: expires,
+        certificate_expiry_unix_secs: expiry_unix_secs,
         peer_server_cert_verifier: None,
     })
 }
 
 /// When the first certificate in a PEM text expires, in seconds since 1970.
-pub(super) fn expires_in(text: &str) -> Option<i64> {
+pub(super) fn expiry_of_pem(text: &str) -> Option<i64> {
     let first = CertificateDer::from_pem_slice(text.as_bytes()).ok()?;
     not_after(&first)
 }
@@ -335,13 +348,13 @@ struct TlsSettingNames {
     trusted_ca: &'static str,
 }
 
-const SERVER_KEYS: TlsSettingNames = TlsSettingNames {
+const SERVER_SETTING_NAMES: TlsSettingNames = TlsSettingNames {
     key: "tls.server.keyPath",
     password: "tls.server.keyPassword",
     certificate: "tls.server.certPath",
     trusted_ca: "tls.server.trustCertPath",
 };
-const CLIENT_KEYS: TlsSettingNames = TlsSettingNames {
+const CLIENT_SETTING_NAMES: TlsSettingNames = TlsSettingNames {
     key: "tls.client.keyPath",
     password: "tls.client.keyPassword",
     certificate: "tls.client.certPath",
@@ -399,15 +412,16 @@ fn parse_roots(path: &Path, text: &[u8]) -> Result<Arc<RootCertStore>, TlsSetupE
     Ok(Arc::new(roots))
 }
 
-/// Loads the certificate and key of the server or the client side, if they are configured.
-fn identity(
+/// Loads the certificate and key of the server or the client side. Returns `None` if neither is
+/// configured, and fails if only one of them is.
+fn load_identity(
     files: &TlsCertificateSettings,
     setting_names: &TlsSettingNames,
     provider: &CryptoProvider,
 ) -> Result<Option<CertifiedKey>, TlsSetupError> {
-    let (certificate, key) = match (&files.certificate, &files.key) {
+    let (certificate_path, key_path) = match (&files.certificate, &files.key) {
         (None, None) => return Ok(None),
-        (Some(certificate), Some(key)) => (certificate, key),
+        (Some(certificate_path), Some(key_path)) => (certificate_path, key_path),
         (None, Some(_)) => {
             return Err(TlsSetupError::Missing(
                 setting_names.certificate,
@@ -422,14 +436,14 @@ fn identity(
         }
     };
 
-    let chain = certificates(certificate)?;
-    let key_text = read(key)?;
+    let chain = certificates(certificate_path)?;
+    let key_text = read(key_path)?;
     parse_identity(
         chain,
-        certificate,
+        certificate_path,
         &key_text,
         &files.key_password.0,
-        key,
+        key_path,
         setting_names,
         provider,
     )
@@ -447,7 +461,8 @@ fn parse_identity(
     setting_names: &TlsSettingNames,
     provider: &CryptoProvider,
 ) -> Result<CertifiedKey, TlsSetupError> {
-    // `BEGIN ENCRYPTED PRIVATE KEY`, or `Proc-Type: 4,ENCRYPTED` in an older format.
+    // An encrypted key has the word `ENCRYPTED` in its PEM header: `BEGIN ENCRYPTED PRIVATE KEY`,
+    // or `Proc-Type: 4,ENCRYPTED` in an older format.
     let key_der = if key_text.windows(9).any(|word| word == b"ENCRYPTED") {
         encrypted_key::decrypt(key_text, password).ok_or_else(|| TlsSetupError::Encrypted {
             path: key_path.to_owned(),
@@ -472,8 +487,8 @@ fn parse_identity(
                 certificate_path.display()
             ),
         )),
-        // Upstream's guide creates X.509 version 1 certificates. rustls cannot compare their keys,
-        // but clients accept them.
+        // Only a definite mismatch is an error. rustls cannot compare the keys of X.509 version 1
+        // certificates, but upstream's guide creates such certificates, and clients accept them.
         _ => Ok(identity),
     }
 }
@@ -508,38 +523,43 @@ fn not_after(certificate: &[u8]) -> Option<i64> {
 }
 
 /// Extracts the DER encoding of a certificate's `notAfter` field.
+///
+/// A certificate is a sequence of the signed body, the signature algorithm and the signature (RFC
+/// 5280, section 4.1). The body contains the validity, which is a sequence of `notBefore` and
+/// `notAfter`.
 fn not_after_der(certificate: &[u8]) -> Option<Vec<u8>> {
     yasna::parse_der(certificate, |reader| {
         reader.read_sequence(|outer| {
-            let end = outer.next().read_sequence(|body| {
-                // Skip the version, the serial number, the algorithm and the issuer.
+            let not_after = outer.next().read_sequence(|body| {
+                // Skip the optional version, and then three fields: the serial number, the
+                // algorithm and the issuer.
                 let version = yasna::Tag::context(0);
                 body.read_optional(|reader| reader.read_tagged(version, |v| v.read_i64()))?;
                 for _ in 0..3 {
                     body.next().read_der()?;
                 }
 
-                let end = body.next().read_sequence(|validity| {
-                    validity.next().read_der()?;
+                let not_after = body.next().read_sequence(|validity| {
+                    validity.next().read_der()?; // skip `notBefore`
                     validity.next().read_der()
                 })?;
 
-                // The parser requires that a sequence is read to its end: the subject, the key,
-                // and up to three optional fields.
+                // The parser requires that a sequence is read to its end. So skip the subject and
+                // the key, and then up to three optional fields.
                 for _ in 0..2 {
                     body.next().read_der()?;
                 }
                 for _ in 0..3 {
                     body.read_optional(|reader| reader.read_der())?;
                 }
-                Ok(end)
+                Ok(not_after)
             })?;
 
             // Skip the signature algorithm and the signature.
             for _ in 0..2 {
                 outer.next().read_der()?;
             }
-            Ok(end)
+            Ok(not_after)
         })
     })
     .ok()
@@ -569,7 +589,7 @@ impl ServerCertVerifier for SkipHostnameVerification {
             self.0
                 .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
         match verified {
-            // rustls checks the name last, so everything else is valid.
+            // rustls checks the name last, so a wrong name means that all other checks have passed.
             Err(RustlsError::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) => Ok(ServerCertVerified::assertion()),

@@ -18,6 +18,8 @@ pub(super) fn decrypt(pem: &[u8], password: &str) -> Option<PrivateKeyDer<'stati
     let pem = String::from_utf8_lossy(pem);
     let (_, rest) = pem.split_once("-----BEGIN ENCRYPTED PRIVATE KEY-----")?;
     let encoded: String = rest.split_once("-----END")?.0.split_whitespace().collect();
+
+    // The DER is a sequence of the encryption algorithm and the encrypted key.
     let (algorithm, mut key) = yasna::parse_der(&STANDARD.decode(encoded).ok()?, |reader| {
         reader.read_sequence(|info| Ok((info.next().read_der()?, info.next().read_bytes()?)))
     })

@@ -11,8 +11,9 @@ const DEFAULT_FILE: &str = "/etc/rocketmq/tls.properties";
 /// The option that specifies the settings file.
 const FILE_KEY: &str = "tls.config.file";
 
-/// Security checks, each with the value that enables it. If the file enables one, no option can
-/// disable it. In upstream, the file wins for these keys (`TlsHelper.extractTlsConfigFromFile`).
+/// The security checks, each as its key and the value that enables it. If the file enables a check,
+/// no `-D` option can disable it. This matches upstream, where the file overrides options for these
+/// keys (`TlsHelper.extractTlsConfigFromFile`).
 const CHECKS: [(&str, &str); 4] = [
     ("tls.test.mode.enable", "false"),
     ("tls.server.need.client.auth", "require"),
@@ -318,7 +319,8 @@ impl TlsSettings {
             .map(|(_, value)| Path::new(value));
         let mut raw_settings = read_settings_file(file_option.or(file))?;
 
-        // Later settings override earlier ones.
+        // Append the options after the file's settings, because later settings override earlier
+        // ones. Skip the options that concern a security check that the file has enabled.
         let protected_keys = enabled_checks(&raw_settings);
         for (key, value) in options {
             if !protected_keys.iter().any(|protected| key == protected) {
@@ -378,17 +380,18 @@ impl TlsSettings {
             ));
         }
 
-        // The same default as in upstream's `BrokerStartup`.
+        // By default, a server that accepts only TLS also connects with TLS, as in upstream's
+        // `BrokerStartup`.
         settings.connects_with_tls =
             connects_with_tls.unwrap_or(settings.mode == TlsMode::Enforcing);
 
-        // Unlike upstream, which generates a certificate unless test mode is disabled explicitly,
-        // use the certificate files if they are configured.
+        // Test mode generates a certificate. It is the default only if no certificate files are
+        // configured. (In upstream, it is on unless it is disabled explicitly.)
         let has_certificate_files =
             settings.server.key.is_some() || settings.server.certificate.is_some();
         settings.test_mode = test_mode.unwrap_or(!has_certificate_files);
 
-        // Verifying clients implies requiring their certificates.
+        // By default, a server that verifies client certificates also requires them.
         let default_client_auth = if settings.server.verifies_peer {
             ClientAuth::Require
         } else {
@@ -396,6 +399,7 @@ impl TlsSettings {
         };
         settings.client_auth = client_auth.unwrap_or(default_client_auth);
 
+        // Asking for certificates and verifying them are separate settings. Warn if only one is on.
         if settings.client_auth != ClientAuth::None && !settings.server.verifies_peer {
             warnings.push(
                 "clients are asked for a certificate, but every certificate is accepted: set tls.server.authClient=true to check them".to_owned(),

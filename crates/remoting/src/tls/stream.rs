@@ -60,17 +60,18 @@ impl AsyncWrite for TcpStreamUnderTls {
 pub struct AutoFlushTlsStream {
     stream: tokio_rustls::TlsStream<TcpStreamUnderTls>,
     unflushed: bool,
-    has_peer_certificate: bool,
+    /// See [`MaybeTlsStream::is_certified`].
+    is_peer_certified: bool,
 }
 
 impl AutoFlushTlsStream {
     pub(super) fn new(
         stream: tokio_rustls::TlsStream<TcpStreamUnderTls>,
-        has_peer_certificate: bool,
+        is_peer_certified: bool,
     ) -> Self {
         Self {
             stream,
-            has_peer_certificate,
+            is_peer_certified,
             // The last part of the handshake may still be buffered.
             unflushed: true,
         }
@@ -133,7 +134,7 @@ impl MaybeTlsStream {
     pub fn is_certified(&self) -> bool {
         match self {
             Self::Plain(_) => false,
-            Self::Tls(encrypted) => encrypted.has_peer_certificate,
+            Self::Tls(encrypted) => encrypted.is_peer_certified,
         }
     }
 

@@ -1,6 +1,6 @@
 //! Continuous backups of the brokers' stores, and restoring a new cluster from a backup.
 
-// KubeSchema derives the schema from a copy of each struct inside a function.
+// The `KubeSchema` derive copies each struct into a function, where `pub` is unreachable.
 #![expect(unreachable_pub)]
 
 use k8s_openapi::api::core::v1::ResourceRequirements;
@@ -40,9 +40,10 @@ pub struct BackupSpec {
     /// take effect without a restart. Default: the role of the pods' service account is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_ref: Option<SecretReference>,
-    /// If true, a broker group in which no broker has data is restored from its newest backup. The
-    /// group starts empty only if the object store confirms that there is no backup. This lets you
-    /// use the same manifest for the first installation and for disaster recovery.
+    /// If true, a broker group whose brokers are all empty is restored from the group's newest
+    /// backup. The group starts without data only if the object store confirms that there is no
+    /// backup. This lets you use the same manifest for the first installation and for disaster
+    /// recovery.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restore_when_empty: bool,
     /// Enables restore drills, which test the backups. In a drill, each sidecar restores its newest
@@ -69,8 +70,8 @@ pub struct RestoreDrillSpec {
     /// The interval between drills. A failed drill is retried within an hour.
     #[serde(default = "default_drill_every")]
     pub every: DurationSpec,
-    /// The size of an ephemeral volume that each broker pod gets for the store that a drill
-    /// restores. Default: drills use the node's disk, and leave 15% of it free.
+    /// If set, each broker pod gets an ephemeral volume of this size, into which drills restore the
+    /// backup. Default: drills use the node's disk, and leave 15% of it free.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 24),
@@ -90,7 +91,8 @@ pub struct RestoreDrillSpec {
 pub struct RestoreDrillStatus {
     /// Whether the latest drill of every broker succeeded.
     pub succeeded: bool,
-    /// The earliest end time among the brokers' latest drills.
+    /// The earliest time at which any broker's latest drill ended. In other words, every broker has
+    /// finished a drill at or after this time.
     pub time: Time,
     /// The duration of the slowest of the brokers' latest drills, from the first download to the
     /// last check.

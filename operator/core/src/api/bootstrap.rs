@@ -1,6 +1,6 @@
 //! The initial data of a new cluster.
 
-// KubeSchema derives the schema from a copy of each struct inside a function.
+// The `KubeSchema` derive copies each struct into a function, where `pub` is unreachable.
 #![expect(unreachable_pub)]
 
 use kube::KubeSchema;

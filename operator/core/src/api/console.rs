@@ -1,6 +1,6 @@
 //! The console that the operator runs for a cluster.
 
-// KubeSchema derives the schema from a copy of each struct inside a function.
+// The `KubeSchema` derive copies each struct into a function, where `pub` is unreachable.
 #![expect(unreachable_pub)]
 
 use std::collections::BTreeMap;

@@ -26,8 +26,8 @@ pub enum DisruptionBudgetPolicy {
 }
 
 impl DisruptionBudgetSpec {
-    /// The upper bound of `maxUnavailable`. At most three groups, of nine brokers each, share a
-    /// budget.
+    /// The upper bound of `maxUnavailable`, which is the size of the largest budget: three groups
+    /// of nine brokers each.
     pub const MAX_UNAVAILABLE: i32 = 27;
 
     /// Returns how many pods of a budget may be unavailable, or `None` if the operator creates no

@@ -16,11 +16,13 @@ const MAX_DIGITS: usize = 7;
 /// A whole number and a unit, such as `30s`, `5m`, `12h` or `7d`. Serialization keeps the original
 /// unit.
 ///
-/// The schema has a pattern instead of `format: duration`, which reads `1.5d` as five days.
+/// The schema checks the value with a pattern. It does not use `format: duration`, because
+/// Kubernetes would then accept `1.5d` and read it as five days.
 #[derive(Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 #[serde(try_from = "String", into = "String")]
 pub struct DurationSpec {
     amount: u32,
+    /// The unit's suffix and its length in seconds, as listed in [`UNITS`].
     unit: (char, u32),
 }
 
@@ -58,7 +60,8 @@ impl FromStr for DurationSpec {
         let with_unit = |unit: (char, u32)| {
             let digits = text.strip_suffix(unit.0)?;
             let amount: u32 = digits.parse().ok()?;
-            // The round trip through a string rejects a sign and leading zeros.
+            // `parse` also accepts a plus sign and leading zeros. Reject both by requiring that the
+            // number formats back to the same digits.
             (digits.len() <= MAX_DIGITS && amount.to_string() == digits)
                 .then_some(Self { amount, unit })
         };
@@ -138,6 +141,7 @@ impl DurationRange {
         let amount = format!("int({text}.substring(0, {unit_index}))");
         let seconds = format!("{amount} * {{{unit_table}}}[{text}.substring({unit_index})]");
 
+        // CEL has no variables, so the rule binds the seconds to `s` with `[seconds].all(s, …)`.
         let min = self.min.as_secs();
         let bounds = match self.max {
             Some(max) => format!("s >= {min} && s <= {}", max.as_secs()),

@@ -1,6 +1,6 @@
 //! Listeners: ports of name servers and brokers with their own addresses and TLS mode.
 
-// KubeSchema derives the schema from a copy of each struct inside a function.
+// The `KubeSchema` derive copies each struct into a function, where `pub` is unreachable.
 #![expect(unreachable_pub)]
 
 use std::collections::BTreeMap;
@@ -16,10 +16,12 @@ pub const MAX_LISTENERS: usize = 4;
 /// The maximum length of a listener's name. The name is appended to Service names, which are
 /// limited to 63 characters.
 pub const MAX_LISTENER_NAME_LENGTH: usize = 8;
-/// A broker needs the remoting port, the VIP channel port and the gRPC port.
+/// The number of ports that a broker needs: the remoting port, the VIP channel port and the gRPC
+/// port.
 pub const PORTS_PER_BROKER: i32 = 3;
-/// A placeholder in `host`. It stands for the name of a broker's pod, of the name servers' Service,
-/// or of the gRPC bootstrap Service.
+/// A placeholder in `host`. It is replaced by the name of the internal Service that the host leads
+/// to: a broker's Service (named after its pod), the name servers' Service, or the gRPC bootstrap
+/// Service.
 pub(crate) const NAME_PLACEHOLDER: &str = "{name}";
 /// A placeholder in annotation values. It stands for the host of the Service.
 pub(crate) const HOST_PLACEHOLDER: &str = "{host}";
@@ -58,11 +60,11 @@ pub struct ListenerSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
     pub tls: Option<ListenerTlsSpec>,
-    /// The host name or IP address that is advertised to clients. It may contain `{name}`, as in
-    /// `{name}.mq.example.org`. For a broker, `{name}` is replaced by the name of its pod, and for
-    /// the name servers by the name of their StatefulSet. If you use neither `{name}` nor
-    /// firstPort, the host applies only to the name servers. Default: the address of the node, load
-    /// balancer or Service.
+    /// The host name or IP address that is advertised to clients. Each broker needs a distinct
+    /// address, so brokers use this host only if it contains `{name}` or if you set firstPort.
+    /// Otherwise, only the name servers use it. In a host such as `{name}.mq.example.org`, `{name}`
+    /// becomes the pod name for a broker (demo-broker-0-0), and the StatefulSet name for the name
+    /// servers (demo-namesrv). Default: the address of the node, load balancer or Service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 190),
@@ -128,7 +130,8 @@ impl ListenerSpec {
         self.brokers.iter().find(|broker| broker.pod == pod)
     }
 
-    /// Returns the host that the spec configures for the broker pod or the Service called `name`.
+    /// Returns the host that the spec configures for the broker pod or the Service called `name`,
+    /// or `None` if no configured host applies to it.
     ///
     /// `is_name_server` says whether `name` is the Service of the name servers.
     pub(crate) fn host_of(&self, name: &str, is_name_server: bool) -> Option<String> {
@@ -136,7 +139,8 @@ impl ListenerSpec {
             return Some(host);
         }
 
-        // Brokers can use the listener's host only if their ports or their names tell them apart.
+        // Each broker needs a distinct address. Brokers can therefore use the listener's host only
+        // if each has its own ports, or if the host contains the broker's name.
         let host = self.host.as_ref()?;
         let applies =
             is_name_server || self.first_port.is_some() || host.contains(NAME_PLACEHOLDER);

@@ -34,7 +34,8 @@ pub struct MetadataResourceStatus {
     /// taken effect once it appears here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub when_deleted: Option<VolumeRetentionPolicy>,
-    /// The user's accounts that existed on all brokers when the user was last ready.
+    /// The user's accounts on the brokers, as of the last time that the user was ready. A user has
+    /// two accounts during a password renewal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<UserCredentialsStatus>,
     /// The Secret that contains everything an application needs to connect, in the format that

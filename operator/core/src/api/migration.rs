@@ -1,6 +1,6 @@
 //! A new cluster that replicates from running masters of Apache RocketMQ, and takes over from them.
 
-// KubeSchema derives the schema from a copy of each struct inside a function.
+// The `KubeSchema` derive copies each struct into a function, where `pub` is unreachable.
 #![expect(unreachable_pub)]
 
 use kube::KubeSchema;
@@ -29,8 +29,8 @@ pub struct MigrationSpec {
     /// The names of the broker groups that should take over from their old masters. The groups take
     /// over one at a time: the operator makes the old master reject new messages, and promotes the
     /// new master once it has copied all messages. If you remove a name before the promotion, the
-    /// old master accepts messages again. A name takes effect only if you add it after its group
-    /// was created.
+    /// old master accepts messages again. Add a name only after its group has been created in this
+    /// cluster; a name that is listed earlier has no effect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 999), inner(length(min = 1, max = 127)))]
     pub take_over: Vec<String>,

@@ -110,7 +110,8 @@ pub fn crds() -> Vec<CustomResourceDefinition> {
     ]
 }
 
-/// Makes the changes to a derived CRD that [`crds`] describes.
+/// Makes the changes to a derived CRD that [`crds`] describes, and removes the status fields that
+/// its kind never sets.
 fn finalize_crd(mut crd: CustomResourceDefinition) -> CustomResourceDefinition {
     let unused_fields = metadata_status::unused_fields(&crd.spec.names.kind);
     let schemas = crd
@@ -232,8 +233,8 @@ fn strip_embedded(schema: &mut JSONSchemaProps) {
     }
 }
 
-/// Keeps the top-level fields of an object, or of a list's items, and lets the objects nested in
-/// these fields have any content.
+/// Relaxes the schema of an embedded Kubernetes object, or of a list of such objects. The object's
+/// own fields stay declared, but objects nested in those fields may have any content.
 fn open_inner_objects(schema: &mut JSONSchemaProps) {
     fn open(schema: &mut JSONSchemaProps) {
         if schema.properties.take().is_some() {
@@ -249,13 +250,14 @@ fn open_inner_objects(schema: &mut JSONSchemaProps) {
     }
 }
 
-/// Lets optional fields accept `null`, because templates often write a field without a value. The
-/// API server drops such a `null` and applies the default, but only if the schema does not declare
-/// the field nullable. A stored `null` would be rejected where the scale subresource needs a
-/// number.
+/// Lets optional fields accept `null`, because templates often write a field without a value.
 ///
-/// Also accepts quantities in the same forms as a pod does, where `cpu: 0.5` equals `500m`. The
-/// type "int or string" would reject `0.5`.
+/// This is done by *removing* `nullable`. For a field that is not nullable, the API server drops a
+/// `null` and applies the default. For a nullable field, it would store the `null`, which the scale
+/// subresource rejects where it needs a number.
+///
+/// Also relaxes the type "int or string" to any value. Quantities have that type, which would
+/// reject `cpu: 0.5`, although a pod accepts it as `500m`.
 fn allow_nulls(schema: &mut JSONSchemaProps) {
     schema.nullable = None;
     if schema.x_kubernetes_int_or_string == Some(true) && schema.type_.is_none() {

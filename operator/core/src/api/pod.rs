@@ -1,7 +1,7 @@
 //! The pod settings that a user may change. The list is deliberately short, so that the CRD stays
 //! small and users cannot remove anything that the operator needs.
 
-// KubeSchema derives the schema from a copy of each struct inside a function.
+// The `KubeSchema` derive copies each struct into a function, where `pub` is unreachable.
 #![expect(unreachable_pub)]
 
 use std::collections::BTreeMap;
@@ -97,9 +97,9 @@ pub struct PodOverrides {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
     pub env: Vec<EnvVar>,
-    /// The user and group ID under which the processes run. It is also the group ID of the volume.
-    /// Default: 10001, unless the operator was installed with a different ID, or without an ID as
-    /// OpenShift requires.
+    /// The ID that the processes use as both user ID and group ID. The volume also belongs to this
+    /// group. Default: the ID that was chosen when the operator was installed, which is normally
+    /// 10001 and is left unset for OpenShift.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub user_id: Option<i64>,

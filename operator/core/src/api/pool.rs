@@ -1,6 +1,6 @@
 //! Pools: broker groups with their own resources, storage and placement.
 
-// KubeSchema derives the schema from a copy of each struct inside a function.
+// The `KubeSchema` derive copies each struct into a function, where `pub` is unreachable.
 #![expect(unreachable_pub)]
 
 use std::collections::BTreeMap;
@@ -32,8 +32,8 @@ pub struct BrokerPoolSpec {
     #[serde(default)]
     #[schemars(range(min = 0, max = 998))]
     pub first_group: i32,
-    /// The number of broker groups in the pool. One pool may omit this field. That pool takes its
-    /// size from spec.broker.groups, so it is the pool that `kubectl scale` and autoscalers resize.
+    /// The number of broker groups in the pool. At most one pool may omit this field. Its size then
+    /// comes from spec.broker.groups, which `kubectl scale` and autoscalers change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 999))]
     pub groups: Option<i32>,

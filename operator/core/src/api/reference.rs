@@ -38,6 +38,7 @@ pub(super) fn markdown() -> String {
         lines.push(format!("- [{kind}](#{})", kind.to_lowercase()));
     }
 
+    // One section for each kind, with the tables of its spec and its status.
     let mut tables = Vec::new();
     for crd in &crds {
         let kind = &crd.spec.names.kind;
@@ -54,7 +55,7 @@ pub(super) fn markdown() -> String {
 }
 
 /// Appends a table with the fields of an object to `lines`, followed by the tables of its nested
-/// objects.
+/// objects. `path` locates the object, as in `RocketCluster.spec.broker`.
 ///
 /// Nested objects that have the same fields share a table. For this purpose, `tables` records the
 /// fields and the anchor of every table that has been written.
@@ -66,19 +67,23 @@ fn add_tables<'a>(
     tables: &mut Vec<(&'a Fields, String)>,
     lines: &mut Vec<String>,
 ) -> Option<String> {
+    // A list is described by the table of its items.
     if let Some(JSONSchemaPropsOrArray::Schema(item)) = &schema.items {
         return add_tables(&format!("{path}[]"), item, tables, lines);
     }
     let fields = schema.properties.as_ref()?;
 
+    // Reuse an earlier table with the same fields. The top-level objects, `KIND.spec` and
+    // `KIND.status`, always get their own table.
     let is_nested = path.matches('.').count() > 1;
     if is_nested && let Some((_, anchor)) = tables.iter().find(|(other, _)| *other == fields) {
         return Some(anchor.clone());
     }
+
     let anchor = path.replace(['.', '[', ']'], "").to_lowercase();
     tables.push((fields, anchor.clone()));
 
-    // Only a spec has defaults.
+    // A status has no defaults, so its table has no column for them.
     let is_status = path.split('.').nth(1) == Some("status");
     lines.push(format!("\n### `{path}`\n"));
     lines.push(if is_status {
@@ -90,6 +95,7 @@ fn add_tables<'a>(
     // The tables of nested objects are collected separately, because they follow this table.
     let mut nested_lines = Vec::new();
     for (name, field) in fields {
+        // Embedded Kubernetes types get no table, because Kubernetes documents them.
         let nested_anchor = if EMBEDDED_FIELDS.contains(&name.as_str()) {
             None
         } else {
@@ -123,6 +129,9 @@ fn spec_row(label: &str, field: &JSONSchemaProps, is_required: bool) -> String {
     let default = match (described_default, &field.default) {
         _ if is_required => "**required**".to_owned(),
         (Some(default), _) => default,
+
+        // An object with only optional fields shows no default, because its own table lists the
+        // default of each field.
         (None, Some(value)) if !value.0.is_object() || field.required.is_some() => {
             literal(&value.0)
         }
@@ -133,8 +142,8 @@ fn spec_row(label: &str, field: &JSONSchemaProps, is_required: bool) -> String {
 
 /// Splits a description into its remaining text and the default that it states.
 ///
-/// Descriptions state their defaults because `kubectl explain` shows nothing else. They use either
-/// a sentence "Default: …" or the phrase "VALUE (the default)".
+/// A description states the default because `kubectl explain` shows only the description. It uses
+/// either a sentence "Default: …" or the phrase "VALUE (the default)".
 fn split_default(description: &str) -> (String, Option<String>) {
     if let Some((before, rest)) = description.split_once("Default: ") {
         let (default, after) = rest.split_once(". ").unwrap_or((rest, ""));

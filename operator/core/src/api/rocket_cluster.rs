@@ -4,7 +4,7 @@
 //! [`crate::validate`] checks what CEL cannot, such as the keys of `config`, and reports its errors
 //! in a condition.
 
-// KubeSchema derives the schema from a copy of each struct inside a function.
+// The `KubeSchema` derive copies each struct into a function, where `pub` is unreachable.
 #![expect(unreachable_pub)]
 
 use std::collections::BTreeMap;
@@ -37,9 +37,9 @@ pub const MAX_GROUPS: i32 = 999;
 pub const MAX_REPLICAS_PER_GROUP: i32 = 9;
 /// The maximum number of name servers. Every broker registers with each of them.
 pub const MAX_NAME_SERVERS: i32 = 9;
-/// The maximum length of `metadata.name`. At this length, `<name>-broker-999` has 52 characters.
-/// Kubernetes appends a revision hash to that StatefulSet name and stores the result in a label,
-/// which is limited to 63 characters.
+/// The maximum length of `metadata.name`. At this length, the longest StatefulSet name,
+/// `<name>-broker-999`, has 52 characters. Kubernetes appends a revision hash of up to 11
+/// characters and stores the result in a label, which is limited to 63 characters.
 pub const MAX_NAME_LENGTH: usize = 41;
 
 /// A RocketMQ-compatible cluster: name servers and groups of brokers.
@@ -109,8 +109,9 @@ pub const MAX_NAME_LENGTH: usize = 41;
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RocketClusterSpec {
-    /// The deployment mode, which determines whether and how brokers replicate messages. The
-    /// numbers in a mode's name give its default size and are not a limit.
+    /// The deployment mode, which determines whether and how brokers replicate messages. In a
+    /// mode's name, 2m-2s stands for the default size of two masters and two slaves. A cluster can
+    /// be larger.
     pub mode: ClusterMode,
     /// The name of the cluster in RocketMQ (brokerClusterName). It cannot be changed. Default:
     /// metadata.name.
@@ -320,9 +321,9 @@ pub struct NameServerSpec {
 #[serde(rename_all = "camelCase")]
 pub struct BrokerSpec {
     /// The number of broker groups (broker names). You must set this field to use an autoscaler. If
-    /// you define pools, it is the size of the one pool that omits its own `groups` field. Default:
-    /// 1 in mode single-master; otherwise the number of existing groups, but at least 1 in mode
-    /// dledger and at least 2 in the other modes.
+    /// you define pools, this number applies only to the one pool that omits its own `groups`
+    /// field. Default: 1 in mode single-master; otherwise the number of existing groups, but at
+    /// least 1 in mode dledger and at least 2 in the other modes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 999))]
     pub groups: Option<i32>,
@@ -340,9 +341,9 @@ pub struct BrokerSpec {
     /// exceptions.
     #[serde(default)]
     pub scale_in: ScaleInSpec,
-    /// The ordered topics that should be extended to newly added broker groups. Other ordered
-    /// topics stay on their current groups. The reason is that adding queues maps keys to different
-    /// queues, so messages with the same key can briefly arrive out of order.
+    /// The ordered topics that also get queues on newly added broker groups. Other ordered topics
+    /// stay on their current groups, because adding queues maps keys to different queues, and
+    /// messages with the same key can then briefly arrive out of order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 256), inner(length(min = 1, max = 127)))]
     pub rebalance_topics: Vec<String>,
@@ -440,8 +441,8 @@ impl BrokerSpec {
         }
     }
 
-    /// Returns the names of the groups that this spec requests explicitly, ignoring the default
-    /// group count.
+    /// Returns the names of the groups that this spec requests explicitly. If `groups` is not set,
+    /// it is taken as 0 instead of the mode's default.
     pub fn explicit_group_names(&self) -> Vec<String> {
         let pools = self.pools_or_default().into_iter();
         let numbers = pools.flat_map(|pool| pool.numbers(self.groups.unwrap_or(0)));

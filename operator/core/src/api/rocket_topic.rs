@@ -1,6 +1,6 @@
 //! `RocketTopic`: a topic of a RocketCluster.
 
-// KubeSchema derives the schema from a copy of each struct inside a function.
+// The `KubeSchema` derive copies each struct into a function, where `pub` is unreachable.
 #![expect(unreachable_pub)]
 
 use kube::{CustomResource, KubeSchema};
@@ -71,11 +71,11 @@ pub struct RocketTopicSpec {
     /// Lite makes the topic a parent of lite topics.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message_type: Option<MessageType>,
-    /// How the message groups of gRPC clients are assigned to queues. With Cluster, the queue is
-    /// chosen from the queues of all broker groups. With Broker, the producer chooses a broker
-    /// group, which then chooses one of its own queues. Changing this field moves most message
-    /// groups to a different queue. Default: Cluster for a new topic; an existing topic keeps its
-    /// setting.
+    /// How the message groups (ordering keys) of gRPC clients are assigned to queues. With Cluster,
+    /// the queue is chosen from the queues of all broker groups. With Broker, the producer chooses
+    /// a broker group, which then chooses one of its own queues. Changing this field moves most
+    /// message groups to a different queue. Default: Cluster for a new topic; an existing topic
+    /// keeps its setting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub order_placement: Option<OrderPlacement>,
     /// How long after its last message a lite topic is removed, even if that message has not been

@@ -1,6 +1,6 @@
 //! `RocketUser`: a user of a RocketCluster, with permissions and a Secret.
 
-// KubeSchema derives the schema from a copy of each struct inside a function.
+// The `KubeSchema` derive copies each struct into a function, where `pub` is unreachable.
 #![expect(unreachable_pub)]
 
 use kube::{CustomResource, KubeSchema};

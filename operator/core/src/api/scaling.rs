@@ -1,6 +1,6 @@
 //! How broker groups are added and removed.
 
-// KubeSchema derives the schema from a copy of each struct inside a function.
+// The `KubeSchema` derive copies each struct into a function, where `pub` is unreachable.
 #![expect(unreachable_pub)]
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -23,10 +23,10 @@ pub struct ScaleInSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 256), inner(length(min = 1, max = 255)))]
     pub ignored_topics: Vec<String>,
-    /// The names of broker groups whose master is permanently lost, such as broker-2. These groups
-    /// are removed without being drained, so their unconsumed messages are lost. The master must
-    /// have been absent for five minutes. An entry stops taking effect once its group has had a
-    /// working master again, or was recreated.
+    /// The names of broker groups whose master is permanently lost, such as broker-2. When you
+    /// scale in, these groups are removed without being drained, so their unconsumed messages are
+    /// lost. The master must have been absent for five minutes. If the master returns or the group
+    /// is recreated, the entry no longer has any effect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 256), inner(length(min = 1, max = 255)))]
     pub lost_broker_groups: Vec<String>,

@@ -3,8 +3,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-// This type has no doc comment, which would be added to the description of every field that uses
-// it.
+// This type has no doc comment, because schemars would add it to the description of every field of
+// this type.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
 pub struct SecretReference {
     /// The name of a Secret in the same namespace as this resource.

@@ -1,6 +1,6 @@
 //! Users, permissions and TLS of a cluster.
 
-// KubeSchema derives the schema from a copy of each struct inside a function.
+// The `KubeSchema` derive copies each struct into a function, where `pub` is unreachable.
 #![expect(unreachable_pub)]
 
 use kube::KubeSchema;
@@ -26,8 +26,8 @@ pub struct SecuritySpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
     pub tls: Option<TlsSpec>,
-    // The renewals are kept outside the atomic objects above, so that patching a renewal does not
-    // take the ownership of a whole object from its field manager.
+    // The two renewal fields are not part of `authentication` and `tls`, because those objects are
+    // atomic. Patching a renewal inside one would take the whole object from its field manager.
     /// Renews the password with which the brokers authenticate to each other. This field applies
     /// only if `authentication` is set. A renewal causes rolling restarts, and is transparent to
     /// clients.
@@ -103,9 +103,10 @@ pub struct RenewalSpec {
     #[serde(default = "first_generation")]
     #[schemars(range(min = 1, max = MAX_RENEWAL_GENERATION))]
     pub generation: i32,
-    /// How long clients have to switch to the new credential. The maximum is 90d, and 0s revokes
-    /// the old credential. A CA renewal waits this long twice: before it starts to use the new CA,
-    /// and before it stops trusting the old CA. Default: 7d for a password, 30d for a CA.
+    /// How long clients have to switch to the new credential. The maximum is 90d. With 0s, the old
+    /// credential is revoked without a grace period. A CA renewal waits this long twice: before it
+    /// starts to use the new CA, and before it stops trusting the old CA. Default: 7d for a
+    /// password, 30d for a CA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overlap: Option<DurationSpec>,
 }

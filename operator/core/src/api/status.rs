@@ -63,8 +63,8 @@ pub struct RocketClusterStatus {
     #[schemars(length(max = MAX_LISTENERS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
     pub listeners: Vec<ListenerStatus>,
-    /// One entry for each broker. If desiredBrokers is greater than 200, whole groups are
-    /// omitted, starting with the groups whose brokers are all ready and up to date.
+    /// One entry for each broker, up to 200 entries. In a larger cluster, whole groups are omitted,
+    /// starting with the groups whose brokers are all ready and up to date.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_BROKER_ROWS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["pod"]))]
@@ -78,7 +78,8 @@ pub struct RocketClusterStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub console: Option<ConsoleStatus>,
     /// What the cluster is waiting for, and since when. The list holds at most 100 entries. If
-    /// there are more, it keeps the entries for pods that are not running, and the oldest entries.
+    /// there are more, entries for pods that are not running are kept first, and then the oldest
+    /// ones.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_STATUS_ROWS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["for"]))]
@@ -117,8 +118,8 @@ pub struct RocketClusterStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 24))]
     pub name_server_volume_size: Option<String>,
-    /// The current number of the broker groups that spec.broker.groups controls. New groups are
-    /// counted only once they have started to accept messages.
+    /// The current number of broker groups, as the scale subresource reports it. Pools that set
+    /// their own size are not included. A new group is included once it accepts messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups: Option<i32>,
     /// The label selector of the scale subresource. It selects the first broker of each group that
@@ -185,8 +186,8 @@ pub struct NameServerPodStatus {
     pub placement: PodPlacement,
 }
 
-// Where a pod runs. This is not a doc comment, which would be added to the description of every row
-// that includes these fields.
+// Where a pod runs. This is not a doc comment, because schemars would add it to the description of
+// every row that includes these fields.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 pub struct PodPlacement {
     /// The node on which the pod runs.

@@ -1,6 +1,6 @@
 //! When a cluster adopts the changes that come with a new operator version.
 
-// KubeSchema derives the schema from a copy of each struct inside a function.
+// The `KubeSchema` derive copies each struct into a function, where `pub` is unreachable.
 #![expect(unreachable_pub)]
 
 use kube::KubeSchema;

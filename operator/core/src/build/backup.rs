@@ -18,6 +18,7 @@ use crate::validate::ValidatedClusterSpec;
 
 /// Where the init container mounts [`restore_config_map`].
 const RESTORED_DIR: &str = "/etc/restored";
+/// The ConfigMap key whose presence says that the restore is done.
 const RESTORED_KEY: &str = "done";
 /// The ConfigMap key that lists the numbers of the broker groups, separated by commas.
 pub const GROUPS_KEY: &str = "groups";
@@ -39,6 +40,8 @@ const DRILL_MEMORY_LIMIT_MIB: u64 = 1_024;
 pub(super) fn sidecar(cluster: &ValidatedClusterSpec) -> Option<Container> {
     let spec = cluster.broker.backup.as_ref()?;
 
+    // These are the arguments of `rocketctl backup`. With `--last`, the sidecar makes a final
+    // backup after the broker has stopped.
     let mut args = vec![
         "create".to_owned(),
         format!("--store={STORE_DIR}"),
@@ -64,13 +67,16 @@ pub(super) fn sidecar(cluster: &ValidatedClusterSpec) -> Option<Container> {
         protocol: Some("TCP".to_owned()),
         ..ContainerPort::default()
     }]);
+
+    // With this secret, the sidecar verifies the operator's requests for on-demand backups.
     let operator_secret = super::security::operator_secret_env(cluster);
     container
         .env
         .get_or_insert_default()
         .extend(operator_secret);
 
-    // The sidecar may write only to the drill's volume.
+    // Mount everything read-only, so that the sidecar cannot damage the store. Only the drill's
+    // volume, which is added afterwards, is writable.
     let mounts = container.volume_mounts.get_or_insert_default();
     for volume_mount in mounts.iter_mut() {
         volume_mount.read_only = Some(true);
@@ -82,11 +88,13 @@ pub(super) fn sidecar(cluster: &ValidatedClusterSpec) -> Option<Container> {
     Some(container)
 }
 
-/// Returns the init container that restores the store, or `None` if there is nothing to restore from.
+/// Returns the init container that restores the store, or `None` if there is nothing to restore
+/// from.
 pub(super) fn init_container(cluster: &ValidatedClusterSpec) -> Option<Container> {
     let spec = cluster.broker.restore.as_ref()?;
     let namespace = spec.namespace.as_ref().unwrap_or(&cluster.namespace);
 
+    // These are the arguments of `rocketctl backup`.
     let mut args = vec![
         "restore-pod".to_owned(),
         format!("--from={}/{namespace}", spec.from),
@@ -97,6 +105,9 @@ pub(super) fn init_container(cluster: &ValidatedClusterSpec) -> Option<Container
         "--pod=$(POD_NAME)".to_owned(),
         format!("--to={STORE_DIR}"),
     ];
+
+    // The file named by `--unless` appears in the mounted ConfigMap once the initial restore is
+    // done. From then on, an empty volume is restored only if `--when-empty` allows it.
     args.push(format!("--unless={RESTORED_DIR}/{RESTORED_KEY}"));
     if cluster.mode == ClusterMode::DLedger {
         args.push("--dledger".to_owned());
@@ -118,17 +129,20 @@ pub(super) fn init_container(cluster: &ValidatedClusterSpec) -> Option<Container
 }
 
 /// Returns the ConfigMap that tells the init containers which groups to restore, and later that the
-/// restore is done.
+/// restore is done. Returns `None` if there is nothing to restore from.
 ///
-/// After that point, a master that loses its volume must not be restored, because its slaves have
-/// newer messages than the backup. The information is in a ConfigMap because a change to the pod
-/// template would restart all brokers.
+/// Once the restore is done, a master that loses its volume must not be restored again, because its
+/// slaves have newer messages than the backup. The information is in a ConfigMap because a change
+/// to the pod template would restart all brokers.
 pub(super) fn restore_config_map(cluster: &ValidatedClusterSpec) -> Option<ConfigMap> {
     let broker = &cluster.broker;
     broker.restore.as_ref()?;
 
     let numbers = Vec::from_iter(broker.groups.keys().map(i32::to_string));
     let mut data = BTreeMap::from([(GROUPS_KEY.to_owned(), numbers.join(","))]);
+
+    // `restoreWhenEmpty` restores a group only if all its members are empty, so the init container
+    // must know how many members to ask.
     if broker.restores_when_empty() {
         let sizes = broker
             .groups
@@ -196,8 +210,9 @@ fn secret_volume(name: &str, secret: Option<&SecretReference>) -> Option<Volume>
     })
 }
 
-/// Returns the volume into which drills restore. An `emptyDir` gets no `sizeLimit`, because
-/// Kubernetes would enforce it by evicting the broker.
+/// Returns the volume into which drills restore: an ephemeral volume if the spec sets a size, and
+/// an `emptyDir` otherwise. The `emptyDir` gets no `sizeLimit`, because Kubernetes would enforce
+/// the limit by evicting the broker.
 fn drill_volume(drill: &RestoreDrillSpec) -> Volume {
     let ephemeral = drill
         .volume_size
@@ -246,6 +261,8 @@ fn container(
     args: Vec<String>,
     secret: Option<(&str, &str)>,
 ) -> Container {
+    // The Secret is passed both as files and as environment variables. Only the files follow later
+    // changes of the Secret.
     let secret_dir_env = secret.map(|_| EnvVar {
         name: SECRET_DIR_VARIABLE.to_owned(),
         value: Some(SECRET_DIR.to_owned()),

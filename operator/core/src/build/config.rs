@@ -24,8 +24,8 @@ pub fn name_server_conf(cluster: &ValidatedClusterSpec, ordinal: i32) -> String 
         ),
     ];
 
-    // Without this key, a broker that was down while a topic was deleted would recreate the topic.
-    // The user may override it.
+    // Enable this key unless the user has set it. Without it, a broker that was down while a topic
+    // was deleted would recreate the topic.
     if !cluster
         .name_server
         .config
@@ -54,7 +54,8 @@ const DYNAMIC_LINE: &str = "\n# dynamic\n";
 
 /// Returns the `broker.conf` of one broker.
 ///
-/// The keys that need a restart come first. The keys that do not follow after [`DYNAMIC_MARK`].
+/// The static keys, which need a restart, come first. The dynamic keys follow after
+/// [`DYNAMIC_MARK`].
 pub fn broker_conf(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> String {
     let mut static_keys = vec![
         ("brokerClusterName".to_owned(), cluster.cluster_name.clone()),
@@ -71,6 +72,8 @@ pub fn broker_conf(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> 
 
     let pod = names::broker_pod(&cluster.name, group, ordinal);
     let mut dynamic_keys = Vec::from_iter(broker_dynamic(cluster, &pod));
+
+    // The member list is among the dynamic keys, so that resizing the group restarts no broker.
     if cluster.mode == ClusterMode::DLedger {
         dynamic_keys.push(("dLegerPeers".to_owned(), peers(cluster, group)));
     }
@@ -104,6 +107,8 @@ fn role_keys(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> Vec<(S
             ("dLegerGroup".to_owned(), cluster.broker.name(group)),
             ("dLegerSelfId".to_owned(), names::member_id(ordinal)),
         ],
+
+        // With failover, the controller assigns the roles.
         None => failover::broker_keys(cluster, ordinal),
     }
 }
@@ -135,7 +140,8 @@ fn server_keys(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> Vec<
         pairs.push(("haListenPort".to_owned(), BROKER_HA_PORT.to_string()));
     }
 
-    // During a migration, slaves get the address of their master from the name servers instead.
+    // A slave with a fixed role replicates from the first broker of its group. During a migration,
+    // it gets the address of its master from the name servers instead.
     let is_slave = configured_role(cluster, group, ordinal) == Some(BrokerStatusRole::Slave);
     if is_slave && migration.is_none() {
         let master = names::broker_pod_host(&cluster.name, &cluster.namespace, group, 0);
@@ -149,7 +155,7 @@ fn server_keys(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> Vec<
 }
 
 /// Returns the keys that can be changed in a running broker, with the values that the broker in
-/// `pod` should have.
+/// `pod` should have. These are the user's dynamic keys and the keys that the operator derives.
 pub fn broker_dynamic(cluster: &ValidatedClusterSpec, pod: &str) -> BTreeMap<String, String> {
     let mut dynamic: BTreeMap<String, String> = cluster
         .broker
@@ -167,8 +173,8 @@ pub fn broker_dynamic(cluster: &ValidatedClusterSpec, pod: &str) -> BTreeMap<Str
             .or_insert_with(|| "true".to_owned());
     }
 
-    // With `totalReplicas`, a master that has lost its volume waits for its slave instead of
-    // starting a new log.
+    // `totalReplicas` tells a master that it has a slave. A master that has lost its volume then
+    // waits for that slave instead of starting a new log. The user may override this key.
     let group = names::group_of(pod);
     if cluster.mode == ClusterMode::MasterSlaveSync
         && let Some(group) = group
@@ -179,11 +185,14 @@ pub fn broker_dynamic(cluster: &ValidatedClusterSpec, pod: &str) -> BTreeMap<Str
             .or_insert(replicas);
     }
 
+    // A broker is made read-only if the operator has closed its group to new messages, or if the
+    // user has fenced it.
     let is_closed = group.is_some_and(|group| cluster.broker.closed.contains_key(&group));
     if is_closed || cluster.broker.fenced.contains(pod) {
         dynamic.insert(PERMISSION.to_owned(), PERM_READ_ONLY.to_owned());
     }
 
+    // The brokers take over the message groups (ordering keys) of the broker groups listed here.
     let lost_groups = removed_lost_groups(cluster);
     if !lost_groups.is_empty() {
         dynamic.insert("lostBrokerGroups".to_owned(), lost_groups.join(";"));
@@ -195,8 +204,8 @@ pub fn broker_dynamic(cluster: &ValidatedClusterSpec, pod: &str) -> BTreeMap<Str
 
 /// Returns the names in `scaleIn.lostBrokerGroups` whose groups have already been removed.
 ///
-/// The brokers learn of a lost group only after its removal. Until then, the message groups that
-/// are placed on it keep waiting for it.
+/// The other brokers learn of a lost broker group only after its removal. Until then, they do not
+/// take over its message groups (ordering keys), which keep waiting for it.
 fn removed_lost_groups(cluster: &ValidatedClusterSpec) -> Vec<&str> {
     let broker = &cluster.broker;
     let exists = |name: &str| {
@@ -218,8 +227,8 @@ fn removed_lost_groups(cluster: &ValidatedClusterSpec) -> Vec<&str> {
 pub const PERMISSION: &str = "brokerPermission";
 pub const PERM_READ_ONLY: &str = "4";
 
-/// Returns whether a broker with this value of [`PERMISSION`] accepts messages. It does if the key
-/// is not set.
+/// Returns whether a broker with this value of [`PERMISSION`] accepts messages. A broker accepts
+/// them if the key is not set.
 pub(crate) fn allows_writes(permission: Option<&String>) -> bool {
     let bits = permission.and_then(|text| text.trim().parse::<i32>().ok());
     bits.is_none_or(|bits| bits & protocol::body::PERM_WRITE != 0)
@@ -227,8 +236,9 @@ pub(crate) fn allows_writes(permission: Option<&String>) -> bool {
 
 const SLAVE_READ: &str = "slaveReadEnable";
 
-/// Returns the initial members of a dledger group. Later membership changes go through requests to
-/// the leader, so a change to this list causes no restart.
+/// Returns the initial members of a dledger group, as `id-host:port` separated by `;`. Later
+/// membership changes go through requests to the leader, so a change to this list causes no
+/// restart.
 fn peers(cluster: &ValidatedClusterSpec, group: i32) -> String {
     let peers: Vec<String> = (0..cluster.broker.replicas(group))
         .map(|ordinal| {
@@ -271,13 +281,16 @@ fn escape_into(out: &mut String, text: &str, is_key: bool) {
             '\r' => out.push_str("\\r"),
             '\t' => out.push_str("\\t"),
             '\x0c' => out.push_str("\\f"),
-            // Spaces at the end are also escaped, because editors and some readers drop them.
+            // Escape all spaces in a key, and a leading space in a value, as the format requires.
+            // Also escape a trailing space, because editors and some parsers drop it.
             ' ' if is_key || index == 0 || index == last_index => out.push_str("\\u0020"),
             '=' | ':' | '#' | '!' if is_key => {
                 out.push('\\');
                 out.push(c);
             }
             ' '..='~' => out.push(c),
+
+            // Everything but printable ASCII becomes UTF-16 escapes.
             c => {
                 for unit in c.encode_utf16(&mut [0; 2]) {
                     // Writing to a String cannot fail.
@@ -297,5 +310,8 @@ pub(crate) fn with_dynamic_part(old: &str, new: &str) -> String {
             .map_or(text.len(), |index| index + 1);
         (text[..index].to_owned(), text[index..].to_owned())
     };
-    split(old).0 + &split(new).1
+
+    let (old_static, _) = split(old);
+    let (_, new_dynamic) = split(new);
+    old_static + &new_dynamic
 }

@@ -32,6 +32,7 @@ pub(super) fn add(cluster: &ValidatedClusterSpec, objects: &mut super::DesiredKu
         .extend(ingress.map(|spec| ingress_of(cluster, spec)));
 }
 
+/// Builds the console's Deployment.
 fn deployment(cluster: &ValidatedClusterSpec, console: &ValidatedConsoleSpec) -> Deployment {
     let template = pod::template(&pod::PodTemplateParams {
         cluster,
@@ -54,7 +55,8 @@ fn deployment(cluster: &ValidatedClusterSpec, console: &ValidatedConsoleSpec) ->
             None,
         ),
         spec: Some(DeploymentSpec {
-            // At most one replica, because a form is accepted only by the process that rendered it.
+            // One replica, or none while the cluster is hibernated. There cannot be more, because a
+            // web form is accepted only by the process that rendered it.
             replicas: Some(i32::from(!cluster.hibernated)),
             selector: LabelSelector {
                 match_labels: Some(selector(
@@ -127,6 +129,7 @@ fn service(cluster: &ValidatedClusterSpec) -> Service {
     }
 }
 
+/// Builds the Ingress that routes the console's host and path to the console's Service.
 fn ingress_of(cluster: &ValidatedClusterSpec, spec: &api::ConsoleIngressSpec) -> Ingress {
     let name = names::console(&cluster.name);
     let mut metadata = meta(cluster, name.clone(), Some(ClusterComponent::Console), None);

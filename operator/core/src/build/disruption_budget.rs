@@ -21,6 +21,9 @@ use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
 /// Returns the lowest group number in the budget to which `group` belongs. That number identifies
 /// the budget.
+///
+/// If every group keeps accepting messages while one of its brokers is evicted, each group has its
+/// own budget. Otherwise, two or three groups share each budget.
 pub(crate) fn budget_of(cluster: &ValidatedClusterSpec, group: i32) -> i32 {
     let needs_both_brokers = |group: i32| {
         cluster.mode == ClusterMode::MasterSlaveSync
@@ -32,7 +35,8 @@ pub(crate) fn budget_of(cluster: &ValidatedClusterSpec, group: i32) -> i32 {
 
     let groups = cluster.broker.group_numbers();
     match groups.binary_search(&group) {
-        // Adjacent groups get different budgets, because a rolling restart restarts them together.
+        // Assign the groups round-robin to half as many budgets. Adjacent groups thus get different
+        // budgets, which lets a rolling restart evict them together.
         Ok(position) if !groups.iter().all(survives_eviction) => {
             groups[position % (groups.len() / 2).max(1)]
         }
@@ -149,16 +153,17 @@ fn stateful_set_budget(
                 match_labels: Some(selector(&cluster.name, Some(component), group)),
                 match_expressions: None,
             }),
-            // `AlwaysAllow` keeps a broker that is not ready from blocking the drain of its node.
-            // It is unsafe with elections, during which all members can be unready but are needed.
+            // `AlwaysAllow` keeps a pod that is not ready from blocking the drain of its node. It
+            // is unsafe with elections: during an election all members can be unready, yet evicting
+            // one could cost the majority.
             unhealthy_pod_eviction_policy: (!has_elections).then(|| "AlwaysAllow".to_owned()),
         }),
         ..PodDisruptionBudget::default()
     }
 }
 
-/// Excludes the pods that are given up from the budget of one StatefulSet. `given_up` has one entry
-/// for each pod of the StatefulSet.
+/// Adjusts the budget of one StatefulSet so that pods which are given up do not use up its `limit`
+/// of unavailable pods. `given_up` has one entry for each pod of the StatefulSet.
 ///
 /// With `needs_majority`, the budget still protects a majority of the full size, because giving up
 /// a pod does not lower the quorum.
@@ -175,6 +180,8 @@ fn exclude_given_up(
         return;
     }
 
+    // Let `limit` of the remaining pods be unavailable, but keep the majority. The budget never
+    // demands more pods than it would if none were given up.
     let majority = if needs_majority { size / 2 + 1 } else { 0 };
     let min_available = (size - missing - limit).max(majority.min(size - limit));
 
@@ -185,7 +192,7 @@ fn exclude_given_up(
 
 /// Builds an additional budget that keeps Kubernetes from evicting `pod`, whether it is ready or
 /// not. It does not affect the other pods of the group.
-pub(crate) fn of_pod(
+pub(crate) fn single_pod_budget(
     cluster: &ValidatedClusterSpec,
     pod: &str,
     component: ClusterComponent,
@@ -211,8 +218,8 @@ pub(crate) fn of_pod(
 
 /// Extends a budget to cover all of `groups`.
 ///
-/// The budget uses `minAvailable`, because for `maxUnavailable` Kubernetes counts only the
-/// StatefulSets that currently have a pod.
+/// The budget uses `minAvailable`. With `maxUnavailable`, Kubernetes would derive the total from
+/// the StatefulSets that currently have a pod, and so overlook a group whose pods are all gone.
 fn extend_to_groups(
     cluster: &ValidatedClusterSpec,
     budget: &mut PodDisruptionBudget,

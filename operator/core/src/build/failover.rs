@@ -60,6 +60,7 @@ pub(super) fn broker_keys(cluster: &ValidatedClusterSpec, ordinal: i32) -> Vec<(
     };
     let controllers = Vec::from_iter(controller_addresses(cluster)).join(";");
     owned_pairs([
+        // The IDs start at 1, because 0 is reserved for whichever broker is elected master.
         ("brokerId", (ordinal + 1).to_string()),
         ("brokerRole", role.to_owned()),
         (ENABLE_CONTROLLER_MODE, "true".to_owned()),
@@ -67,7 +68,8 @@ pub(super) fn broker_keys(cluster: &ValidatedClusterSpec, ordinal: i32) -> Vec<(
     ])
 }
 
-/// Returns the failover keys that can be changed in a running broker.
+/// Returns the failover keys that can be changed in a running broker. There are none if the broker
+/// in `pod` should not run in controller mode.
 pub(super) fn broker_dynamic(
     cluster: &ValidatedClusterSpec,
     pod: &str,
@@ -89,22 +91,24 @@ pub(super) fn broker_dynamic(
 }
 
 /// Returns a string that identifies the failover stage of a group, or of the name servers if
-/// `group` is `None`.
+/// `group` is `None`. Returns `None` if they do not use failover.
 ///
-/// The string is recorded with the pod settings. It marks each step of failover as a change that
-/// the user requested, which must not be deferred like a change from a new operator version.
+/// The string is recorded with the pod settings, so it changes with each step of turning failover
+/// on or off. The step is then treated as a change that the user requested, and is not deferred
+/// like a change from a new operator version.
 pub(super) fn stage(cluster: &ValidatedClusterSpec, group: Option<i32>) -> Option<String> {
     match group.map(|group| cluster.failover.stage(group)) {
         Some(FailoverStage::Off) => None,
         Some(FailoverStage::On(_)) => Some("failover".to_owned()),
         Some(FailoverStage::Leaving) => Some("failover ends".to_owned()),
         None => cluster.failover.controllers.map(|count| {
-            let (signing_generation, accepted_generation) = if security::controller_signs(cluster) {
-                let rotation = cluster.security.signs;
-                (rotation.with, rotation.knows.unwrap_or(0))
-            } else {
-                (0, 0)
-            };
+            let (signing_generation, accepted_generation) =
+                if security::controller_requires_signatures(cluster) {
+                    let rotation = cluster.security.password_rotation;
+                    (rotation.signs_with, rotation.also_accepts.unwrap_or(0))
+                } else {
+                    (0, 0)
+                };
             format!("failover {count} {signing_generation} {accepted_generation}")
         }),
     }

@@ -30,10 +30,12 @@ pub(crate) fn image_check_pod(cluster: &ValidatedClusterSpec, set: &StatefulSet)
     check_pod(cluster, &template, image_check_spec(cluster, &template))
 }
 
-/// Builds a pod that can run only if the pods of `template` could start, which requires the Secrets
-/// and ConfigMaps of the `desired` settings, and capacity on a node.
+/// Builds a test pod that finds out whether servers could start with the `desired` settings. Like
+/// the server pods of `template`, it starts only if the user's Secrets and ConfigMaps exist and a
+/// node has room for it.
 ///
-/// The pod uses the image of the `last_good` settings, and does not start a server.
+/// The pod only runs the image of the `last_good` settings with `--version`. It takes over the
+/// server's resources, placement and priority only where they differ from `last_good`.
 pub(crate) fn start_check_pod(
     cluster: &ValidatedClusterSpec,
     template: &PodTemplateSpec,
@@ -44,7 +46,8 @@ pub(crate) fn start_check_pod(
     let volumes = start_check_volumes(&server_pod, &desired.pod, &last_good.pod);
     let resources_changed = desired.resources != last_good.resources;
 
-    // A single container refers to everything that the server's containers need.
+    // Start from an image check and keep only its first container. That container gets all the
+    // references to Secrets and ConfigMaps, so it cannot start while one is missing.
     let mut spec = image_check_spec(cluster, template);
     spec.containers.truncate(1);
     if let Some((container, server)) = spec
@@ -61,12 +64,14 @@ pub(crate) fn start_check_pod(
     }
     spec.volumes = Some(volumes);
 
+    // Test a new placement, or else a new priority.
     let priority_changed = desired.pod.priority_class_name != last_good.pod.priority_class_name;
     if !has_same_placement(&desired.pod, &last_good.pod) {
         spec.affinity = server_pod.affinity;
         spec.topology_spread_constraints = server_pod.topology_spread_constraints;
     } else if priority_changed && !resources_changed {
-        // With both the new priority and new resources, the test pod could preempt the servers.
+        // The priority is tested only with the small default resources. With the server's
+        // resources, a test pod of a higher priority could preempt the servers.
         spec.priority_class_name = server_pod.priority_class_name;
     }
 
@@ -79,8 +84,9 @@ fn start_check_volumes(
     desired: &PodOverrides,
     last_good: &PodOverrides,
 ) -> Vec<Volume> {
-    // Claims are skipped, because a claim may allow only one pod to mount it.
-    let is_shareable = |volume: &&Volume| {
+    // Copy the volumes that the user has added, except for claims, because a claim may allow only
+    // one pod to mount it.
+    let is_shareable_user_volume = |volume: &&Volume| {
         volume.persistent_volume_claim.is_none()
             && desired
                 .volumes
@@ -91,7 +97,7 @@ fn start_check_volumes(
         .volumes
         .iter()
         .flatten()
-        .filter(is_shareable)
+        .filter(is_shareable_user_volume)
         .cloned();
 
     // A pod waits for the Secret of a volume, but not for an image pull Secret. New pull Secrets
@@ -147,14 +153,16 @@ fn has_same_placement(a: &PodOverrides, b: &PodOverrides) -> bool {
         && a.topology_spread_constraints == b.topology_spread_constraints
 }
 
-/// Builds the spec of a pod that runs the images of `template` with `--version`.
+/// Builds the spec of a pod that runs the server image of `template` with `--version`, and also the
+/// tools image if the template uses it for backups.
 fn image_check_spec(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec) -> PodSpec {
     let server_pod = template.spec.clone().unwrap_or_default();
     let mut all_containers = server_pod
         .containers
         .iter()
         .chain(server_pod.init_containers.iter().flatten());
-    let tools = all_containers.find(|container| is_tool(container, &cluster.broker.tools_image));
+    let tools_container =
+        all_containers.find(|container| is_tool(container, &cluster.broker.tools_image));
 
     let mut resources = pod::resources(None, "10m", "32Mi", MEMORY_LIMIT_MIB);
     // Users cannot set the resources of this pod, and their ResourceQuota may require a CPU limit.
@@ -165,7 +173,7 @@ fn image_check_spec(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec) 
         .containers
         .first()
         .into_iter()
-        .chain(tools)
+        .chain(tools_container)
         .map(|original| Container {
             name: format!("{IMAGE_CHECK}-{}", original.name),
             image: original.image.clone(),
@@ -177,6 +185,8 @@ fn image_check_spec(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec) 
             ..Container::default()
         });
 
+    // The test pod runs on the same kind of node and with the same permissions as the servers. Only
+    // the node affinity is copied, because an anti-affinity could leave no node for it.
     PodSpec {
         containers: containers.collect(),
         restart_policy: Some("Never".to_owned()),
@@ -201,6 +211,8 @@ fn image_check_spec(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec) 
 
 /// Builds a test pod from `spec` and the metadata of `template`, and names it after its content.
 fn check_pod(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec, spec: PodSpec) -> Pod {
+    // Keep the servers' labels, but change the component and drop the group, so that no Service or
+    // budget selects the test pod.
     let metadata_template = template.metadata.clone().unwrap_or_default();
     let mut labels = metadata_template.labels.unwrap_or_default();
     labels.remove(LABEL_GROUP);

@@ -31,14 +31,16 @@ fn port_name(listener: &ListenerSpec, kind: &str) -> String {
     format!("{}-{kind}", listener.name)
 }
 
-/// Returns the container ports of all listeners for a server.
+/// Returns the container ports of all listeners for a server. The port numbers follow from each
+/// listener's position in `spec.listeners`.
 pub(super) fn ports(
     cluster: &ValidatedClusterSpec,
     component: ClusterComponent,
 ) -> Vec<ContainerPort> {
     let mut ports = Vec::new();
     for (position, listener) in (0..).zip(&cluster.listeners) {
-        // Each entry has the name suffix, the container port, and the standard port for HostPort.
+        // Each entry holds the suffix of the port's name, the container port, and the node's port
+        // to use if the listener has the type HostPort.
         let numbers = container_ports(position);
         let entries = match component {
             ClusterComponent::NameServer => vec![(MAIN, numbers.main, NAME_SERVER_PORT)],
@@ -65,8 +67,8 @@ pub(super) fn ports(
 
 /// Returns the listener ports that a NetworkPolicy must allow.
 ///
-/// These are the ports of all possible list positions, because a pod keeps serving a listener on
-/// the ports of its former position until the pod restarts.
+/// These are the ports of all positions that `spec.listeners` can have, not only of those in use.
+/// If a listener moves in the list, a pod keeps serving it on the old ports until the pod restarts.
 pub(super) fn admitted_ports(cluster: &ValidatedClusterSpec) -> impl Iterator<Item = i32> {
     let count = if cluster.listeners.is_empty() {
         0
@@ -82,8 +84,8 @@ pub(super) fn admitted_ports(cluster: &ValidatedClusterSpec) -> impl Iterator<It
 /// Returns the environment variable for a server's key `externalListeners`, if the cluster has
 /// listeners.
 ///
-/// The key must match the ports of the pod. It is therefore not in the configuration file, which a
-/// restarted container would read in a newer version.
+/// The key must match the ports of the pod, so it is part of the pod spec. In the configuration
+/// file it could change under an existing pod, whose container would read it after a crash.
 pub(super) fn environment(
     cluster: &ValidatedClusterSpec,
     component: ClusterComponent,
@@ -122,7 +124,8 @@ pub fn listeners_of(pod: &PodSpec) -> Vec<ExternalListener> {
     listeners.unwrap_or_default().0
 }
 
-/// Builds the Services of a listener. A HostPort listener needs none.
+/// Builds the Services of a listener: one for the name servers, one for gRPC bootstrap if the
+/// listener has that port, and one for each broker. A HostPort listener needs none.
 pub(super) fn services(cluster: &ValidatedClusterSpec, listener: &ListenerSpec) -> Vec<Service> {
     let service_type = match listener.r#type {
         ListenerType::NodePort => "NodePort",
@@ -131,9 +134,10 @@ pub(super) fn services(cluster: &ValidatedClusterSpec, listener: &ListenerSpec) 
         ListenerType::HostPort => return Vec::new(),
     };
 
-    // The target ports are named, and a pod without a port of that name is not an endpoint. So a
-    // client cannot reach a pod that lacks the listener, or another listener on the same number.
-    let port = |name: &str, port: i32, target: &str, node_port: Option<i32>| ServicePort {
+    // The target ports are referred to by name, and Kubernetes sends no traffic to a pod that lacks
+    // a port of that name. So a client never reaches a pod that does not have this listener yet,
+    // even if that pod uses the same port number for another listener.
+    let service_port = |name: &str, port: i32, target: &str, node_port: Option<i32>| ServicePort {
         name: Some(name.to_owned()),
         port,
         protocol: Some("TCP".to_owned()),
@@ -145,21 +149,21 @@ pub(super) fn services(cluster: &ValidatedClusterSpec, listener: &ListenerSpec) 
         },
         ..ServicePort::default()
     };
-    let derive = |internal: Service, is_name_server: bool, ports: Vec<ServicePort>| {
+    let listener_service = |internal: Service, is_name_server: bool, ports: Vec<ServicePort>| {
         let host = listener.host_of(&internal.name_any(), is_name_server);
         derive_service(internal, service_type, listener, host.as_deref(), ports)
     };
 
-    let name_server_port = port("remoting", NAME_SERVER_PORT, MAIN, listener.first_port);
-    let mut services = vec![derive(
+    let name_server_port = service_port("remoting", NAME_SERVER_PORT, MAIN, listener.first_port);
+    let mut services = vec![listener_service(
         name_server_service(cluster),
         true,
         vec![name_server_port],
     )];
 
     if let Some(number) = listener.grpc_bootstrap_port {
-        let service_ports = vec![port("grpc", number, GRPC, Some(number))];
-        services.push(derive(
+        let service_ports = vec![service_port("grpc", number, GRPC, Some(number))];
+        services.push(listener_service(
             grpc_bootstrap_service(cluster),
             false,
             service_ports,
@@ -169,16 +173,17 @@ pub(super) fn services(cluster: &ValidatedClusterSpec, listener: &ListenerSpec) 
     for group in cluster.broker.group_numbers() {
         for ordinal in 0..cluster.broker.replicas(group) {
             let numbers = numbered_ports(listener, group, ordinal);
-            // The listener has no ports for a broker that is being removed.
+            // With `firstPort`, every broker has its own port numbers, except for a broker that is
+            // being removed. That broker gets no Service.
             if numbers.is_none() && listener.first_port.is_some() {
                 continue;
             }
             let service_ports = vec![
-                port("remoting", BROKER_PORT, MAIN, numbers.map(|p| p.main)),
-                port("fast", BROKER_VIP_PORT, FAST, numbers.map(|p| p.fast)),
-                port("grpc", BROKER_GRPC_PORT, GRPC, numbers.map(|p| p.grpc)),
+                service_port("remoting", BROKER_PORT, MAIN, numbers.map(|p| p.main)),
+                service_port("fast", BROKER_VIP_PORT, FAST, numbers.map(|p| p.fast)),
+                service_port("grpc", BROKER_GRPC_PORT, GRPC, numbers.map(|p| p.grpc)),
             ];
-            services.push(derive(
+            services.push(listener_service(
                 broker_service(cluster, group, ordinal),
                 false,
                 service_ports,
@@ -190,7 +195,7 @@ pub(super) fn services(cluster: &ValidatedClusterSpec, listener: &ListenerSpec) 
 }
 
 /// Derives a listener's Service from an internal Service. The new Service selects the same pods and
-/// keeps the labels.
+/// keeps the labels. `host` is its advertised host, if the spec configures one.
 fn derive_service(
     mut service: Service,
     service_type: &str,
@@ -211,6 +216,7 @@ fn derive_service(
         .into_iter()
         .flat_map(|broker| &broker.annotations);
     for (key, value) in listener.annotations.iter().chain(broker_annotations) {
+        // Skip an annotation that needs the host if there is none.
         if host.is_some() || !value.contains(HOST_PLACEHOLDER) {
             let value = value.replace(HOST_PLACEHOLDER, host.unwrap_or_default());
             service.annotations_mut().insert(key.clone(), value);

@@ -3,7 +3,7 @@
 use crate::validate::ValidatedClusterSpec;
 
 /// Returns a string that identifies the migration settings on which a group's configuration files
-/// depend.
+/// depend. Returns `None` without a migration, and for the name servers, which have no `group`.
 ///
 /// The string is recorded with the pod settings, so that a takeover is not deferred like a change
 /// from a new operator version.

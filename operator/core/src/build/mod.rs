@@ -162,7 +162,8 @@ pub struct DesiredKubeObjects {
     /// not block other changes.
     pub deployments: Vec<Deployment>,
     pub ingresses: Vec<Ingress>,
-    /// One record for each StatefulSet. A plan also writes the records into the objects.
+    /// One record for each StatefulSet. [`crate::plan`] also stores each record in its StatefulSet
+    /// and ConfigMap, where the next reconcile reads it.
     pub records: StatefulSetRecords,
 }
 
@@ -188,6 +189,7 @@ impl DesiredKubeObjects {
 
 /// Builds all objects of a cluster.
 pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
+    // Begin with the objects of the name servers and of the cluster as a whole.
     let mut objects = DesiredKubeObjects {
         service_accounts: service_accounts(cluster),
         config_maps: vec![name_server_config_map(cluster)],
@@ -217,11 +219,12 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
             .push(stateful_set::broker(cluster, group));
     }
 
-    // This must come after the ConfigMaps of the StatefulSets, which are paired with them by
-    // position.
+    // The ConfigMap at each index belongs to the StatefulSet at the same index. The restore
+    // ConfigMap has no StatefulSet, so it must be added after all others.
     objects
         .config_maps
         .extend(backup::restore_config_map(cluster));
+
     for listener in &cluster.listeners {
         objects
             .services
@@ -243,16 +246,20 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
 fn record(
     cluster: &ValidatedClusterSpec,
     set: &StatefulSet,
-    files: &ConfigMap,
+    config_map: &ConfigMap,
 ) -> StatefulSetRecord {
+    // A StatefulSet without a group label is that of the name servers.
     let group = set
         .labels()
         .get(LABEL_GROUP)
         .and_then(|group| group.parse().ok());
     let spec_hash = match group {
-        None => &cluster.asked.name_server,
-        Some(_) => &cluster.asked.broker,
+        None => &cluster.pod_spec_hashes.name_server,
+        Some(_) => &cluster.pod_spec_hashes.broker,
     };
+
+    // The steps of failover and of a migration also change the pods, although the spec stays the
+    // same.
     let stages = [failover::stage, migration::stage].map(|stage| stage(cluster, group));
     let pool = group.map(|group| BrokerPool::clone(&cluster.broker.pool(group)));
 
@@ -270,7 +277,7 @@ fn record(
             .map(|spec| spec.template.clone())
             .unwrap_or_default(),
         tools_image: cluster.broker.tools_image.clone(),
-        config_hashes: config_hashes(files.data.as_ref()),
+        config_hashes: config_hashes(config_map.data.as_ref()),
     };
 
     let broker = &cluster.broker;
@@ -297,8 +304,10 @@ fn record(
     }
 }
 
-/// Returns the fixed role of a broker, which follows from its ordinal, or `None` if its group
-/// elects the master.
+/// Returns the fixed role of a broker, or `None` if its group elects the master.
+///
+/// The first broker of a group is the master, unless the group is being migrated and still follows
+/// its old master.
 pub fn configured_role(
     cluster: &ValidatedClusterSpec,
     group: i32,
@@ -402,7 +411,8 @@ fn meta(
     }
 }
 
-/// Returns the default service account, or nothing if all pods use accounts of the user.
+/// Returns the service account that the operator creates, or nothing if the user has named an
+/// account for every kind of pod.
 fn service_accounts(cluster: &ValidatedClusterSpec) -> Vec<ServiceAccount> {
     let console = cluster.console.as_ref().map(|console| &console.pod);
     let mut pods = [&cluster.broker.pod, &cluster.name_server.pod]

@@ -61,6 +61,7 @@ fn ingress_rules(
     spec: &api::NetworkPolicySpec,
     members: NetworkPolicyPeer,
 ) -> Vec<NetworkPolicyIngressRule> {
+    // The operator is identified by its namespace.
     let namespace_label = (
         NAMESPACE_NAME.to_owned(),
         cluster.operator_namespace.clone(),
@@ -82,6 +83,7 @@ fn ingress_rules(
         metrics_ports.push(BACKUP_PORT);
     }
 
+    // The cluster's own pods may connect to all ports, and other peers only to the ports they need.
     let mut rules = vec![
         NetworkPolicyIngressRule {
             from: Some(vec![members]),
@@ -91,6 +93,7 @@ fn ingress_rules(
         allow(&spec.metrics_clients, &operator, &metrics_ports),
     ];
     if cluster.console.is_some() {
+        // Without `consoleClients`, the console is open to the same peers as the client ports.
         rules.push(match spec.console_clients.as_slice() {
             [] => allow(&spec.clients, &operator, &[CONSOLE_PORT]),
             peers => allow(peers, &[], &[CONSOLE_PORT]),

@@ -33,6 +33,7 @@ const MIN_REQUIRED_ZONES: i32 = 2;
 /// The label in which Kubernetes stores the ordinal of a StatefulSet's pod.
 const LABEL_ORDINAL: &str = "apps.kubernetes.io/pod-index";
 
+/// The settings that differ between the pods of name servers, brokers and the console.
 pub(super) struct PodTemplateParams<'a> {
     pub(super) cluster: &'a ValidatedClusterSpec,
     pub(super) component: ClusterComponent,
@@ -48,9 +49,10 @@ pub(super) struct PodTemplateParams<'a> {
     pub(super) overrides: &'a api::PodOverrides,
 }
 
+/// Builds a pod template from the operator's settings and the user's overrides.
 pub(super) fn template(pod: &PodTemplateParams<'_>) -> PodTemplateSpec {
     let overrides = pod.overrides;
-    let (backup, restore) = match pod.component {
+    let (backup_sidecar, restore_container) = match pod.component {
         ClusterComponent::Broker => (
             backup::sidecar(pod.cluster),
             backup::init_container(pod.cluster),
@@ -59,7 +61,7 @@ pub(super) fn template(pod: &PodTemplateParams<'_>) -> PodTemplateSpec {
     };
 
     let mut init_containers = overrides.init_containers.clone();
-    init_containers.extend(restore);
+    init_containers.extend(restore_container);
 
     // The operator's labels take precedence over the user's.
     let mut all_labels = overrides.labels.clone();
@@ -95,7 +97,7 @@ pub(super) fn template(pod: &PodTemplateParams<'_>) -> PodTemplateSpec {
             image_pull_secrets: non_empty_list(overrides.image_pull_secrets.clone()),
             init_containers: non_empty_list(init_containers),
             containers: iter::once(container(pod))
-                .chain(backup)
+                .chain(backup_sidecar)
                 .chain(overrides.sidecars.clone())
                 .collect(),
             volumes: non_empty_list(volumes(pod)),
@@ -112,8 +114,10 @@ fn non_empty_list<T>(list: Vec<T>) -> Option<Vec<T>> {
     (!list.is_empty()).then_some(list)
 }
 
-/// Returns the `configured` resources of a container, with the other arguments as defaults for what
-/// is missing. There is no default CPU limit, because throttling delays heartbeats and elections.
+/// Returns the `configured` resources of a container, completed with defaults: `cpu` and `memory`
+/// for the requests, and `memory_limit_mib` for the memory limit.
+///
+/// There is no default CPU limit, because throttling delays heartbeats and elections.
 pub(super) fn resources(
     configured: Option<&ResourceRequirements>,
     cpu: &str,
@@ -124,7 +128,8 @@ pub(super) fn resources(
     let limits = resources.limits.get_or_insert_default();
 
     for (name, default) in [("cpu", cpu), ("memory", memory)] {
-        // If there is a limit, Kubernetes uses it as the default request.
+        // Add a default request only if the user has set no limit. With a limit, Kubernetes uses
+        // that limit as the request.
         if !limits.contains_key(name) {
             let requests = resources.requests.get_or_insert_default();
             requests
@@ -133,7 +138,8 @@ pub(super) fn resources(
         }
     }
 
-    // The default memory limit is raised to the request, because it must not be lower.
+    // Add a memory limit if the user has set none. A limit must not be lower than the request, so
+    // use the request if it exceeds the default limit.
     let exceeds_default_limit = |request: &Quantity| {
         size_bytes(&request.0).is_none_or(|bytes| bytes > u128::from(memory_limit_mib) << 20)
     };
@@ -185,9 +191,12 @@ fn container(pod: &PodTemplateParams<'_>) -> Container {
 fn environment(pod: &PodTemplateParams<'_>) -> Vec<EnvVar> {
     let mut env = vec![pod_name()];
 
-    // The members of a group with elections reach each other by pod IP, without a Service or DNS.
-    // A refused connection then means that the process is gone, no DNS cache can hold a stale
-    // address of a new master, and a broker's Service can be lent to other pods (`plan::lending`).
+    // The members of a group with elections reach each other by pod IP (`brokerIP2`), without a
+    // Service or DNS. This has three advantages:
+    // - A refused connection means that the peer's process is gone.
+    // - No DNS cache can hold a stale address of a new master.
+    // - Replication is unaffected when a broker's Service is pointed at other pods
+    //   (`plan::lending`).
     if pod
         .group
         .is_some_and(|group| pod.cluster.elects_master(group))
@@ -196,8 +205,8 @@ fn environment(pod: &PodTemplateParams<'_>) -> Vec<EnvVar> {
     }
     env.extend(listeners::environment(pod.cluster, pod.component));
 
-    // This key is not in the configuration file, which would reach the brokers before their pods
-    // have the sidecar.
+    // The sidecar's port is passed as a variable, so that it arrives together with the sidecar. A
+    // configuration file would reach the brokers before their pods have the sidecar.
     if pod.component == ClusterComponent::Broker && pod.cluster.broker.backup.is_some() {
         env.push(EnvVar {
             name: environment_name("backupSidecarPort"),
@@ -309,7 +318,8 @@ fn pod_security(user_id: Option<i64>) -> PodSecurityContext {
         run_as_user: user_id,
         run_as_group: user_id,
         fs_group: user_id,
-        // Changing the owner of all files of a full store can take minutes.
+        // Change the owner of the files only if the volume's root has the wrong owner. Doing so on
+        // every start could take minutes for a full store.
         fs_group_change_policy: Some("OnRootMismatch".to_owned()),
         seccomp_profile: Some(SeccompProfile {
             type_: "RuntimeDefault".to_owned(),
@@ -319,16 +329,17 @@ fn pod_security(user_id: Option<i64>) -> PodSecurityContext {
     }
 }
 
-/// Returns the anti-affinity that keeps pods on different nodes.
+/// Returns the anti-affinity that keeps pods on different nodes, or `None` for the console.
 ///
-/// With `Required`, the brokers of a group never share a node, and neither do the name servers. In
-/// all other cases, pods of the same kind share a node only if there are not enough nodes.
+/// With `Required`, the brokers of a group never share a node, and neither do the name servers.
+/// Beyond that, the scheduler prefers to keep all brokers apart, and all name servers.
 fn default_affinity(pod: &PodTemplateParams<'_>) -> Option<Affinity> {
     // The console has only one pod.
     if pod.component == ClusterComponent::Console {
         return None;
     }
 
+    // A term matches the pods of one broker group, or with `None` all pods of the same kind.
     let node_term = |group: Option<i32>| PodAffinityTerm {
         label_selector: Some(LabelSelector {
             match_labels: Some(selector(&pod.cluster.name, Some(pod.component), group)),
@@ -343,31 +354,35 @@ fn default_affinity(pod: &PodTemplateParams<'_>) -> Option<Affinity> {
     };
 
     // Prefer nodes without a pod of the same group, and then without a pod of the same kind. A rule
-    // that is already required is not repeated as a preference.
+    // that is already required is not repeated as a preference. With `Required`, that is the first
+    // rule for brokers, and the second rule for name servers.
     let is_required = pod.overrides.anti_affinity == AntiAffinity::Required;
+    let is_broker = pod.group.is_some();
     let mut preferred = Vec::new();
-    if pod.group.is_some() && !is_required {
+    if is_broker && !is_required {
         preferred.push(weighted(100, pod.group));
     }
-    if pod.group.is_some() || !is_required {
+    if is_broker || !is_required {
         preferred.push(weighted(50, None));
     }
 
-    // Spread the masters with a fixed role, which have the ordinal 0. All brokers share one
-    // template, so slaves avoid these masters too. But two masters repel each other twice as much,
-    // because the scheduler counts the terms of both pods.
-    if pod.group.is_some() && pod.cluster.mode != ClusterMode::DLedger {
-        let mut masters = weighted(50, None);
-        let selector = masters
+    // Spread the masters over nodes and zones, by making brokers avoid the pods with the ordinal 0,
+    // which are the masters if roles are fixed. A group has only one template, so slaves get these
+    // terms too. The effect is still strongest between two masters, because the scheduler then
+    // counts the terms of both pods.
+    if is_broker && pod.cluster.mode != ClusterMode::DLedger {
+        let mut masters_by_node = weighted(50, None);
+        let selector = masters_by_node
             .pod_affinity_term
             .label_selector
             .get_or_insert_default();
         let labels = selector.match_labels.get_or_insert_default();
         labels.insert(LABEL_ORDINAL.to_owned(), "0".to_owned());
-        let mut by_zone = masters.clone();
-        by_zone.weight = 25;
-        by_zone.pod_affinity_term.topology_key = LABEL_ZONE.to_owned();
-        preferred.extend([masters, by_zone]);
+
+        let mut masters_by_zone = masters_by_node.clone();
+        masters_by_zone.weight = 25;
+        masters_by_zone.pod_affinity_term.topology_key = LABEL_ZONE.to_owned();
+        preferred.extend([masters_by_node, masters_by_zone]);
     }
 
     Some(Affinity {

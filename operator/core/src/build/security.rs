@@ -33,11 +33,14 @@ const ENV_SIGNING_CREDENTIALS: &str = "ROCKETMQ_INNER_CLIENT_AUTHENTICATION_CRED
 /// The variable with a second set of credentials that a server accepts during a password renewal.
 const ENV_ACCEPTED_CREDENTIALS: &str = "ROCKETMQ_OTHER_INNER_CLIENT_AUTHENTICATION_CREDENTIALS";
 
-/// Returns the TLS settings for a pod, or `None` if it needs no certificates. A read-only console
-/// needs none while the servers also accept plaintext connections.
+/// Returns the TLS settings for a pod, or `None` if it needs no certificates.
+///
+/// Servers need them whenever TLS is configured. The console needs them if the servers reject
+/// plaintext, or if it may make changes and the servers verify their peers.
 fn tls(cluster: &ValidatedClusterSpec, component: ClusterComponent) -> Option<&ValidatedTlsSpec> {
     let tls = cluster.security.tls.as_ref()?;
-    let console_needs_tls = tls.enforces() || (tls.checks && console_allows_changes(cluster));
+    let console_needs_tls =
+        tls.enforces() || (tls.verifies_peers && console_allows_changes(cluster));
     (component != ClusterComponent::Console || console_needs_tls).then_some(tls)
 }
 
@@ -56,6 +59,8 @@ pub(super) fn arguments(cluster: &ValidatedClusterSpec) -> Vec<String> {
         return Vec::new();
     };
 
+    // A server presents the same certificate when it accepts a connection and when it connects to
+    // another server.
     let file = |key: &str, name: &str| format!("-Dtls.{key}={TLS_DIR}/{name}");
     let mode = if tls.enforces() {
         ENFORCING
@@ -71,7 +76,8 @@ pub(super) fn arguments(cluster: &ValidatedClusterSpec) -> Vec<String> {
         file("client.keyPath", PRIVATE_KEY),
     ];
 
-    if tls.checks {
+    // Make the servers verify each other, in both directions.
+    if tls.verifies_peers {
         arguments.extend([
             file("server.trustCertPath", CA_CERTIFICATE),
             VERIFY_PEERS.to_owned(),
@@ -79,11 +85,14 @@ pub(super) fn arguments(cluster: &ValidatedClusterSpec) -> Vec<String> {
             "-Dtls.client.authServer=true".to_owned(),
         ]);
     }
+
+    // While the cluster switches from one CA to another, both are trusted.
     if tls.extra_ca.is_some() {
         arguments.push(format!(
             "-Dtls.extraTrustCertPath={EXTRA_CA_DIRECTORY}/{CA_CERTIFICATE}"
         ));
     }
+
     if tls.enforces() && cluster.security.requires_client_certificates {
         arguments.push(VERIFY_CLIENTS.to_owned());
     }
@@ -92,7 +101,7 @@ pub(super) fn arguments(cluster: &ValidatedClusterSpec) -> Vec<String> {
 }
 
 /// Returns whether the name servers host a controller that requires signed requests.
-pub(super) fn controller_signs(cluster: &ValidatedClusterSpec) -> bool {
+pub(super) fn controller_requires_signatures(cluster: &ValidatedClusterSpec) -> bool {
     cluster.security.authentication.is_some()
         && cluster.failover.controllers.is_some()
         && !cluster.failover.has_unsigned_brokers
@@ -126,12 +135,14 @@ pub(super) fn environment(
 }
 
 /// Returns the environment variables that pass credentials from the internal Secrets to a pod.
+/// There are none if the pod does not sign its requests.
 fn credential_variables(
     cluster: &ValidatedClusterSpec,
     component: ClusterComponent,
 ) -> Vec<EnvVar> {
     let has_users = cluster.security.authentication.is_some();
-    // People who sign in at the console itself provide their own credentials.
+    // If people sign in at the console itself, the console uses their credentials and needs none of
+    // its own.
     let console_has_sign_in = cluster
         .console
         .as_ref()
@@ -139,8 +150,8 @@ fn credential_variables(
 
     // Each pair is a variable and a key of the Secret. The servers' variable names are derived from
     // their configuration keys, as in `config::properties::environment_name`.
-    let pairs: &[(&str, &str)] = match component {
-        ClusterComponent::NameServer if controller_signs(cluster) => {
+    let secret_keys_by_variable: &[(&str, &str)] = match component {
+        ClusterComponent::NameServer if controller_requires_signatures(cluster) => {
             &[(ENV_SIGNING_CREDENTIALS, CONTROLLER_USER)]
         }
         ClusterComponent::Broker if has_users => &[
@@ -153,10 +164,12 @@ fn credential_variables(
         ],
         _ => return Vec::new(),
     };
-    let rotation = cluster.security.signs;
-    let mut variables: Vec<EnvVar> = pairs
+
+    // Each generation of the password has its own Secret. Use the generation to sign with.
+    let rotation = cluster.security.password_rotation;
+    let mut variables: Vec<EnvVar> = secret_keys_by_variable
         .iter()
-        .map(|(name, key)| from_secret(cluster, rotation.with, name, key))
+        .map(|(name, key)| from_secret(cluster, rotation.signs_with, name, key))
         .collect();
 
     // During a password renewal, servers also accept the password of the other generation.
@@ -165,7 +178,7 @@ fn credential_variables(
         ClusterComponent::Broker => Some(BROKERS_USER),
         ClusterComponent::Console => None,
     };
-    if let Some((generation, key)) = rotation.knows.zip(accepted_key) {
+    if let Some((generation, key)) = rotation.also_accepts.zip(accepted_key) {
         variables.push(from_secret(
             cluster,
             generation,
@@ -192,7 +205,7 @@ pub(super) fn operator_secret_env(cluster: &ValidatedClusterSpec) -> Option<EnvV
     has_users.then(|| {
         from_secret(
             cluster,
-            cluster.security.signs.with,
+            cluster.security.password_rotation.signs_with,
             "ROCKETMQ_SECRET_KEY",
             PASSWORD,
         )
@@ -290,8 +303,8 @@ pub fn password_rotation_of(pod: &PodSpec) -> Option<PasswordRotation> {
         names::internal_secret_number(&secret.name)
     };
     Some(PasswordRotation {
-        with: generation_in(ENV_SIGNING_CREDENTIALS)?,
-        knows: generation_in(ENV_ACCEPTED_CREDENTIALS),
+        signs_with: generation_in(ENV_SIGNING_CREDENTIALS)?,
+        also_accepts: generation_in(ENV_ACCEPTED_CREDENTIALS),
     })
 }
 
@@ -315,7 +328,7 @@ pub fn tls_of(pod: &PodSpec) -> Option<ValidatedTlsSpec> {
     Some(ValidatedTlsSpec {
         secret: secret_of(TLS_VOLUME)?,
         extra_ca: secret_of(EXTRA_CA_VOLUME),
-        checks: has_option(VERIFY_PEERS),
+        verifies_peers: has_option(VERIFY_PEERS),
         mode: if has_option(ENFORCING) {
             SecurityEnforcementMode::Enforcing
         } else {

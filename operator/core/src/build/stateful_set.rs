@@ -44,6 +44,7 @@ fn broker_grace_seconds(cluster: &ValidatedClusterSpec) -> i64 {
     seconds(grace_period_ms) + seconds(spec.shutdown_drain_ms) + BROKER_GRACE_EXTRA_SECONDS
 }
 
+/// Builds the StatefulSet of the name servers.
 pub(super) fn name_server(cluster: &ValidatedClusterSpec) -> StatefulSet {
     let spec = &cluster.name_server;
     let mut ports = vec![
@@ -81,6 +82,8 @@ pub(super) fn name_server(cluster: &ValidatedClusterSpec) -> StatefulSet {
     )
 }
 
+/// Builds the StatefulSet of a broker group. The settings of the group's pool override those that
+/// all brokers share.
 pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet {
     let spec = &cluster.broker;
     let pool = cluster.broker.pool(group);
@@ -134,6 +137,8 @@ fn arguments(cluster: &ValidatedClusterSpec) -> Vec<String> {
     arguments
 }
 
+/// Builds the StatefulSet of a broker group, or of the name servers if `group` is `None`. `service`
+/// is the name of the headless Service that gives its pods DNS names.
 fn stateful_set(
     cluster: &ValidatedClusterSpec,
     component: ClusterComponent,
@@ -155,6 +160,8 @@ fn stateful_set(
             replicas: Some(replicas),
             service_name: Some(service.to_owned()),
             pod_management_policy: Some("Parallel".to_owned()),
+
+            // Kubernetes must not restart pods by itself, because the plan decides their order.
             update_strategy: Some(StatefulSetUpdateStrategy {
                 type_: Some("OnDelete".to_owned()),
                 rolling_update: None,
@@ -162,8 +169,8 @@ fn stateful_set(
             persistent_volume_claim_retention_policy: Some(
                 StatefulSetPersistentVolumeClaimRetentionPolicy {
                     when_deleted: Some(retention(storage.when_deleted)),
-                    // Kubernetes must keep the claims, because `plan::retention` applies
-                    // `storage.whenScaled` itself.
+                    // Kubernetes must always keep the claims when scaling down, because the
+                    // operator decides when to delete them (see `plan::retention`).
                     when_scaled: Some(retention(VolumeRetentionPolicy::Retain)),
                 },
             ),

@@ -16,8 +16,9 @@ use crate::validate::ValidatedClusterSpec;
 /// A key that was removed from the spec is reset to its default once. Keys that were never in the
 /// spec belong to the user and are not touched.
 ///
-/// The group's record lists each key that was set, until the key has been reset. So the reset also
-/// happens after a restart of the operator.
+/// The record of a group in `objects` lists each key that was set, until the key has been reset. So
+/// the reset also happens after a restart of the operator. This function keeps the removed keys in
+/// that record for as long as a broker may have their old values.
 pub(super) fn configure(
     cluster: &ValidatedClusterSpec,
     objects: &mut DesiredKubeObjects,
@@ -36,6 +37,9 @@ pub(super) fn configure(
             .into_iter()
             .flat_map(|record| &record.dynamic_keys)
             .filter(|key| !desired_values.contains_key(*key));
+
+        // A broker that is stopping, or is about to restart to turn failover on or off, is treated
+        // like one that does not respond.
         let server = observed
             .pod(&desired.pod)
             .filter(|pod| !pod.terminating && !changes_mode(cluster, &desired, pod))
@@ -51,6 +55,8 @@ pub(super) fn configure(
             running_value.is_some_and(|running| !keys::values_equal(key, value, running))
         };
         let mut changes = BTreeMap::new();
+
+        // Reset the removed keys. Each stays in the record until the broker reports its default.
         for key in removed_keys {
             let Some(definition) = keys::broker_key(key) else {
                 continue;
@@ -61,6 +67,8 @@ pub(super) fn configure(
                 keep_recorded(objects, &desired.stateful_set, [key]);
             }
         }
+
+        // Set the keys that are in the spec.
         for (key, value) in &desired_values {
             if differs(key, value) {
                 changes.insert(key.clone(), value.clone());
@@ -102,9 +110,8 @@ pub(super) fn hold_fences(
     let gate = SafetyGate::new(cluster, observed);
     let mut waiting = None;
     updates.retain_mut(|update| {
-        if !allows_writes(update.changes.get(PERMISSION))
-            && let Err(blocker) = gate.check(GatedStep::Fence(&update.pod, restarts))
-        {
+        let stops_writes = !allows_writes(update.changes.get(PERMISSION));
+        if stops_writes && let Err(blocker) = gate.check(GatedStep::Fence(&update.pod, restarts)) {
             update.changes.remove(PERMISSION);
             waiting.get_or_insert(blocker.why);
         }

@@ -73,23 +73,29 @@ pub fn recorded_controllers(cluster: &str, observed: &ObservedCluster) -> Option
 /// Returns the failover stage of a broker group from its record, or else from its retained claims.
 /// If these say that failover is off, the config files decide, because they may be newer.
 pub(super) fn recorded_stage(observed: &ObservedCluster, set: &str) -> FailoverStage {
-    let is_on = |ordinal| file_value(observed, set, ordinal, ENABLE_CONTROLLER_MODE).is_some();
+    let has_failover_config =
+        |ordinal| file_value(observed, set, ordinal, ENABLE_CONTROLLER_MODE).is_some();
     let stage_in_record = observed
         .records
         .get(set)
         .map(|r| r.failover_stage)
         .or_else(|| Some(observed.claim_record(set)?.failover_stage));
 
+    // `On` configures all brokers for failover, and `Leaving` only the first one. So the files of
+    // the first two brokers tell the stages apart.
     match stage_in_record.filter(|stage| *stage != FailoverStage::Off) {
         Some(stage) => stage,
-        None if is_on(1) => FailoverStage::On(DataDurability::Required),
-        None if is_on(0) => FailoverStage::Leaving,
+        None if has_failover_config(1) => FailoverStage::On(DataDurability::Required),
+        None if has_failover_config(0) => FailoverStage::Leaving,
         None => FailoverStage::Off,
     }
 }
 
-/// Stores the recorded progress of failover in `cluster`. Refuses a change of the number of name
-/// servers while they host the controller.
+/// Stores the recorded progress of failover in `cluster`: the stage of each group, whether a broker
+/// does not sign its requests yet, and the number of name servers that host the controller.
+///
+/// Returns a refusal if the spec changes the number of name servers while it still asks for
+/// failover.
 pub(super) fn recall(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -101,7 +107,8 @@ pub(super) fn recall(
     for group in cluster.broker.group_numbers() {
         let set = names::broker_group(&cluster.name, group);
         let stage = match recorded_stage(observed, &set) {
-            // A new durability needs no stages, because it is set in running brokers.
+            // A group that still has failover goes straight to the requested durability, because
+            // that is set in running brokers.
             FailoverStage::On(_) | FailoverStage::Leaving if failover.is_wanted() => {
                 failover.wanted
             }
@@ -116,11 +123,12 @@ pub(super) fn recall(
     }
 
     let is_unsigned_broker =
-        |pod: &ObservedPod| names::group_of(&pod.name).is_some() && pod.signs.is_none();
+        |pod: &ObservedPod| names::group_of(&pod.name).is_some() && pod.password_rotation.is_none();
     failover.has_unsigned_brokers = cluster.security.authentication.is_some()
         && observed.staying_pods().any(is_unsigned_broker);
 
-    // The number of name servers is fixed for as long as they host the controller.
+    // The number of name servers is fixed for as long as they host the controller, so the recorded
+    // number overrides the spec.
     let recorded_count = controllers?;
     let requested_count = cluster.name_server.replicas;
     failover.controllers = Some(recorded_count);
@@ -142,6 +150,10 @@ pub(super) struct FailoverRolloutPlan {
 }
 
 /// Takes the next step in turning failover on or off, and stores the new stage in `cluster`.
+///
+/// One call advances one group, or removes the controller from the name servers once no group uses
+/// it. Until the rollout has finished, the returned plan says what is happening or what it waits
+/// for.
 pub(super) fn advance(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -150,7 +162,8 @@ pub(super) fn advance(
         return FailoverRolloutPlan::default();
     }
 
-    // A group that is halfway through turning failover off finishes before another one begins.
+    // `staged` holds the groups that have not reached the requested stage. One that is halfway
+    // through turning failover off (`Leaving`) finishes before another one begins.
     let staged = &cluster.failover.staged;
     let next_group = staged
         .iter()
@@ -158,8 +171,10 @@ pub(super) fn advance(
         .or(staged.first_key_value())
         .map(|(number, stage)| (*number, *stage));
 
+    // `subject` names the change for the status message, as in "on in broker-0". `outcome` is `Ok`
+    // if the change has advanced, and otherwise says why it has to wait.
     let mut step = None;
-    let (change, outcome) = match next_group {
+    let (subject, outcome) = match next_group {
         Some((number, stage)) => {
             let group = ObservedBrokerGroup::observe(cluster, observed, number);
             let (direction, next_stage) = match stage {
@@ -185,14 +200,14 @@ pub(super) fn advance(
     };
 
     let waiting = Some(match outcome {
-        Ok(()) => format!("failover is being turned {change}"),
-        Err(why) => format!("failover is not turned {change} yet: {why}"),
+        Ok(()) => format!("failover is being turned {subject}"),
+        Err(why) => format!("failover is not turned {subject} yet: {why}"),
     });
     FailoverRolloutPlan { step, waiting }
 }
 
-/// Whether a broker has seen an election that rules out fixed roles. If the group is in the `stage`
-/// of leaving, the slaves are examined, and otherwise the first broker.
+/// Whether a broker has seen an election that rules out fixed roles. If `stage` is `Leaving`, the
+/// slaves are examined, and otherwise the first broker.
 fn has_seen_election(
     observed: &ObservedCluster,
     group: &ObservedBrokerGroup,
@@ -273,7 +288,8 @@ fn turn_on(
     let Some((_, controller)) = observed.controller() else {
         return Err(NO_CONTROLLER.to_owned());
     };
-    // An in-sync set from an earlier election says nothing about the messages sent since then.
+    // The controller must have no state of this group: an in-sync set from an earlier election says
+    // nothing about the messages sent since then.
     if controller
         .iter()
         .any(|row| row.broker_name == group.name && row.state.is_some())
@@ -305,6 +321,8 @@ fn turn_off(
         return Err(NO_CONTROLLER.to_owned());
     }
 
+    // The first broker will be the fixed master, so it has to be the elected master before the
+    // slaves get their fixed roles.
     let first_broker = names::broker_pod(&cluster.name, group.group, 0);
     if group.master.as_ref() == Some(&first_broker) {
         return Ok(FailoverStage::Leaving);
@@ -328,8 +346,8 @@ fn precedes_first_election(observed: &ObservedCluster, group: &ObservedBrokerGro
         })
     };
 
-    // The election may be waiting for a broker that does not come back. So if the controller knows
-    // of no election, only the first broker has to confirm that.
+    // The first election may be waiting for a broker that does not come back. So if the controller
+    // knows of no election, only the first broker has to agree. Otherwise all brokers have to.
     let controller_knows_no_election = observed.controller().is_some_and(|(_, rows)| {
         rows.iter()
             .all(|row| row.broker_name != group.name || row.state.is_none())
@@ -352,7 +370,8 @@ fn finish_leaving(
     };
     let runs_failover = |pod: &str| observed.pod(pod).and_then(ObservedPod::runs_failover);
 
-    // If the first broker has lost the master role, the group returns to failover.
+    // If the first broker has lost the master role, the group returns to failover. But if it does
+    // not respond and no other master is known, it may still have that role, so wait.
     let is_master = group.master.as_ref() == Some(&first_broker.pod);
     if !is_master && group.master.is_none() && runs_failover(&first_broker.pod).is_none() {
         return Err(format!("{} does not answer", first_broker.pod));
@@ -361,6 +380,7 @@ fn finish_leaving(
         return Ok(FailoverStage::On(DataDurability::Required));
     }
 
+    // The first broker gets its fixed role last, when no slave can be elected any more.
     match slaves
         .iter()
         .find(|slave| runs_failover(&slave.pod) != Some(false))
@@ -456,7 +476,8 @@ pub(super) fn switchover(
     promotion(observed, group, &successor.pod, why)
 }
 
-/// Returns the switchover that has to precede `restarts`, if one of them evicts a master.
+/// Returns the switchover that has to precede `restarts`, if one of them evicts a master that has a
+/// [`successor`].
 pub(super) fn switchover_before(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -486,6 +507,8 @@ pub(super) fn forget_unused(
         })
     };
 
+    // Look for a group of this cluster that the controller still remembers, although none of its
+    // brokers is alive as a member any more.
     let row = controller.iter().find(|row| {
         row.cluster == cluster.cluster_name
             && row.state.is_some()
@@ -550,7 +573,10 @@ mod tests {
         };
         let before = name_servers(healthy(&open));
         let after = name_servers(healthy(&secured));
-        assert_eq!((before.0, after.0), (None, Some(secured.security.signs)));
+        assert_eq!(
+            (before.0, after.0),
+            (None, Some(secured.security.password_rotation))
+        );
         assert_ne!(before.1, after.1, "the step would wait for an update");
     }
 }

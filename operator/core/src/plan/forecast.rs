@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 
-use super::gate::may_take_messages;
+use super::gate::may_accept_messages;
 use super::{desired_pods, pools, update};
 use crate::build::{DYNAMIC_MARK, build};
 use crate::names;
@@ -23,7 +23,8 @@ pub struct SpecChangeForecast {
     pub restarts: BTreeMap<String, Vec<String>>,
     /// The pods that get new config values without a restart, with the changed keys.
     pub reconfigured: BTreeMap<String, Vec<String>>,
-    /// The groups that keep their pool, because the mode does not let them replace their volumes.
+    /// The groups that keep their pool, because their master cannot hand over, and so their volumes
+    /// cannot be replaced.
     pub refused_groups: Vec<String>,
     /// Ordered and compacted topics whose keys go to other queues.
     pub key_moves: Vec<String>,
@@ -52,12 +53,14 @@ pub fn forecast(
     let mut old_pods = stateful_sets_by_pod(old);
     let new_pods = stateful_sets_by_pod(new);
 
+    // `effective` is the new spec without the changes of storage class that will be refused.
     let mut effective = new.clone();
     let moving_sets = forecast_class_changes(old, &mut effective, &mut forecast);
     let old_objects = build(old);
     let new_objects = build(&effective);
     let live_records = StatefulSetRecord::read_all(live.iter().map(|set| &set.metadata));
 
+    // Each pod that remains is taken out of `old_pods`, so only the removed pods are left there.
     for (pod, set) in new_pods {
         if old_pods.remove(&pod).is_none() {
             forecast.created.push(pod);
@@ -79,7 +82,9 @@ pub fn forecast(
             restart_reasons.push("another storage class".to_owned());
         }
 
-        // A change that affects the pods also releases an operator update that was waiting.
+        // An update of the operator may be waiting for the cluster's turn. It is applied at once if
+        // the user's change affects the pods: the spec differs from the applied one, and leads to
+        // other pod settings.
         if let (Some(live_record), Some(new_settings)) = (live_records.get(&set), new_settings)
             && live_record.pending_update.is_some()
             && live_record.applied.spec_hash != new_settings.spec_hash
@@ -149,12 +154,15 @@ fn forecast_key_moves(
         groups
             .iter()
             .copied()
-            .filter(|group| may_take_messages(cluster, *group))
+            .filter(|group| may_accept_messages(cluster, *group))
             .collect()
     };
     let desired_groups = &new.broker.desired_groups;
 
     for (topic, &group_count) in ordered_topics {
+        // The topic is assumed to be on the groups with the lowest numbers. It stays on these
+        // unless the user lists it in `rebalanceTopics`, which spreads it over all groups of the
+        // new spec.
         let old_groups: BTreeSet<i32> = old
             .broker
             .groups
@@ -169,6 +177,8 @@ fn forecast_key_moves(
             &old_groups
         };
 
+        // A key's queue depends on the set of writable queues, so any change of that set moves
+        // keys.
         if !new_groups.is_subset(desired_groups) {
             forecast.blocking_topics.push(topic.clone());
         } else if writable_groups(old, &old_groups) != writable_groups(new, new_groups) {
@@ -180,6 +190,7 @@ fn forecast_key_moves(
 /// Returns the keys whose values differ between two config files: first the keys that need a
 /// restart, then the keys that can be set in running brokers.
 fn changed_keys(old_file: &str, new_file: &str) -> [Vec<String>; 2] {
+    // In a config file, the dynamic keys follow the line `DYNAMIC_MARK`.
     fn sections(file: &str) -> [BTreeSet<&str>; 2] {
         let mut lines = file.lines();
         let static_lines = lines.by_ref().take_while(|line| *line != DYNAMIC_MARK);

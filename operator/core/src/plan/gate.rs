@@ -10,7 +10,7 @@ mod migration;
 
 use std::cell::OnceCell;
 
-pub(super) use self::availability::may_take_messages;
+pub(super) use self::availability::may_accept_messages;
 use super::group::ObservedBrokerGroup;
 use super::scaling::{MasterInventories, has_pinned_keys, masters};
 use super::{
@@ -121,7 +121,7 @@ pub(super) struct SafetyGate<'a> {
     cluster: &'a ValidatedClusterSpec,
     observed: &'a ObservedCluster,
     groups: OnceCell<Vec<ObservedBrokerGroup>>,
-    sends: OnceCell<Vec<availability::GroupSendState>>,
+    send_states: OnceCell<Vec<availability::GroupSendState>>,
     inventories: OnceCell<MasterInventories>,
 }
 
@@ -131,12 +131,13 @@ impl<'a> SafetyGate<'a> {
             cluster,
             observed,
             groups: OnceCell::new(),
-            sends: OnceCell::new(),
+            send_states: OnceCell::new(),
             inventories: OnceCell::new(),
         }
     }
 
-    /// Checks whether the step may be taken now.
+    /// Checks whether the step may be taken now. If not, the error comes from the first rule that
+    /// the step would break.
     pub(super) fn check(&self, step: GatedStep<'_>) -> Result<(), StepBlocker> {
         match step {
             GatedStep::StopPod(desired) => self.keeps_claim(desired),
@@ -145,13 +146,18 @@ impl<'a> SafetyGate<'a> {
                 self.keeps_quorum(desired, pod)?;
                 self.restart_keeps_queues(desired, pod)?;
                 self.keeps_readable_queues(desired, pod)?;
+
+                // Unproven settings are kept only from healthy brokers. They may repair an
+                // unhealthy one.
                 if check_healthy(self.observed, desired, None).is_ok() {
                     self.has_proven_image()?;
                     self.spreads_no_failure(desired.group)?;
                 }
                 Ok(())
             }
-            GatedStep::RestartInParallel { group, others } => self.keeps_shared(group, others),
+            GatedStep::RestartInParallel { group, others } => {
+                self.keeps_shared_topics(group, others)
+            }
             GatedStep::RestartNameServer(outdated) => {
                 self.has_proven_image()?;
                 self.keeps_controller(outdated)
@@ -219,8 +225,8 @@ impl<'a> SafetyGate<'a> {
         self.cluster.broker.name(group)
     }
 
-    /// Checks that no image check is pending. A pod that restarted for the rest of a change would
-    /// have to restart again for the new image.
+    /// Checks that no image check is pending. Otherwise a pod would restart now for the other parts
+    /// of a change, and once more for the new image.
     fn has_proven_image(&self) -> Result<(), StepBlocker> {
         let waiting = self.cluster.rollout.image_check.as_ref();
         waiting.map_or(Ok(()), |why| StepRisk::UnprovenSettings.waits(why))
@@ -238,10 +244,12 @@ impl<'a> SafetyGate<'a> {
         }
     }
 
-    /// Checks that the TLS settings `next` are not weaker than both the spec and a running server.
+    /// Checks that the TLS settings `next` keep every protection that is both requested and in
+    /// effect. They are rejected if they are weaker than the spec, and also weaker than those of a
+    /// running server.
     fn keeps_protection(&self, next: &ValidatedTlsSpec) -> Result<(), StepBlocker> {
         let is_weaker_than = |other: &ValidatedTlsSpec| {
-            (other.checks && !next.checks) || (other.enforces() && !next.enforces())
+            (other.verifies_peers && !next.verifies_peers) || (other.enforces() && !next.enforces())
         };
         let is_weaker_than_spec = self
             .cluster
@@ -268,6 +276,7 @@ impl<'a> SafetyGate<'a> {
             return StepRisk::KeyOrder.waits(self.no_answer(group));
         };
 
+        // The queues of a static topic are fixed, so they can never move.
         let static_topics: Vec<String> = inventory
             .topics
             .iter()
@@ -284,8 +293,9 @@ impl<'a> SafetyGate<'a> {
             );
         }
 
-        // A group with an empty volume lacks its ordered topics for a moment, so the recorded
-        // placements count too.
+        // The keys of an ordered or compacted topic are pinned to their queues, unless
+        // `rebalanceTopics` lists the topic. A group with an empty volume lacks these topics for a
+        // moment, so those that are only recorded as placed on it are included.
         let missing_topics = self
             .observed
             .topic_placements

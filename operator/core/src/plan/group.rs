@@ -51,9 +51,9 @@ pub struct ObservedBrokerGroup {
     /// The pod of the master.
     pub master: Option<String>,
     /// Whether the master acknowledges no messages, because no slave is in sync.
-    pub lacks_copies: bool,
+    pub lacks_in_sync_slave: bool,
     /// The report of the leader, in a dledger group.
-    pub elected: Option<ObservedRaftGroup>,
+    pub raft: Option<ObservedRaftGroup>,
     /// The reports of the members, in a group with failover.
     pub failover: Option<ObservedFailoverGroup>,
 }
@@ -159,15 +159,15 @@ impl ObservedBrokerGroup {
     }
 
     /// Whether the group has a master that clients can find and that acknowledges messages.
-    pub fn takes_messages(&self, observed: &ObservedCluster) -> bool {
+    pub fn accepts_messages(&self, observed: &ObservedCluster) -> bool {
         let master = self.master.as_ref().and_then(|pod| observed.pod(pod));
         let report = master.and_then(|pod| pod.server.as_ref());
-        !self.lacks_copies
+        !self.lacks_in_sync_slave
             && report.is_some_and(|s| s.registered && allows_writes(s.values.get(PERMISSION)))
     }
 
     /// The pod of the first of these ordinals that is not known to have caught up.
-    pub(super) fn first_behind(&self, ordinals: &[i32]) -> Option<&str> {
+    pub(super) fn first_lagging_pod(&self, ordinals: &[i32]) -> Option<&str> {
         self.brokers
             .iter()
             .find(|b| ordinals.contains(&b.ordinal) && b.in_sync != Some(true))
@@ -182,7 +182,8 @@ impl ObservedBrokerGroup {
         }
     }
 
-    /// Fills in the state of a group with fixed roles, whose first broker is the master.
+    /// Fills in the state of a group with fixed roles, whose first broker is the master. `pods`
+    /// holds the ordinal of each broker, and its pod if that exists.
     fn observe_slaves(
         &mut self,
         cluster: &ValidatedClusterSpec,
@@ -202,15 +203,19 @@ impl ObservedBrokerGroup {
             self.brokers.push(broker);
         }
 
-        // After a change of the mode, a master stays synchronous until it restarts.
+        // A synchronous master acknowledges no messages while none of its slaves is in sync. After
+        // a change of the mode, a master stays synchronous until it restarts, so its running role
+        // matters too.
         let running_role = first_server.and_then(|server| server.values.get("brokerRole"));
         let is_synchronous = cluster.mode == ClusterMode::MasterSlaveSync
             || running_role.is_some_and(|role| role == "SYNC_MASTER");
-        self.lacks_copies = is_synchronous
+        self.lacks_in_sync_slave = is_synchronous
             && self.brokers.len() > 1
             && self.brokers[1..].iter().all(|b| b.in_sync == Some(false));
 
-        // After a takeover, the first broker runs as a slave until it has restarted.
+        // The first broker is the master only if it is ready and registered. In a migration it is a
+        // slave of the old master instead, and after the takeover it stays a slave until it has
+        // restarted.
         let runs_as_slave = matches!(first_status, Some(ReplicationStatus::Slave { .. }));
         let is_registered = first_server.is_some_and(|server| server.registered);
         if is_registered && !runs_as_slave && !cluster.broker.follows_source(self.group) {
@@ -221,7 +226,7 @@ impl ObservedBrokerGroup {
     }
 
     /// Fills in the state of a group with failover, from the reports of its members and of the
-    /// controller.
+    /// controller. `pods` holds the ordinal of each broker, and its pod if that exists.
     fn observe_failover(
         &mut self,
         cluster: &ValidatedClusterSpec,
@@ -233,12 +238,14 @@ impl ObservedBrokerGroup {
             .controller()
             .and_then(|(_, rows)| rows.iter().find(|row| row.broker_name == self.name));
 
-        // The controller is queried first, so a member may know a newer state.
+        // Use the newest state of the group that anybody reports. The controller is queried before
+        // the members, so a member may know a newer one.
         let state = members()
             .filter_map(|member| member.state.as_ref())
             .chain(controller_row.and_then(|row| row.state.as_ref()))
             .max_by_key(|state| (state.epoch, state.version));
-        // A master that was replaced may not know it yet, so its epoch must be the newest.
+        // A master that was replaced may not know it yet, so only a member that claims the role in
+        // the newest epoch is the master.
         let master = members().find(|member| {
             member.is_master && state.is_some_and(|state| state.epoch == member.report.seen_epoch)
         });
@@ -249,8 +256,8 @@ impl ObservedBrokerGroup {
             broker.broker_id = pod.and_then(|pod| pod.server.as_ref()?.broker_id);
             let status = pod.and_then(ObservedPod::failover_status);
 
-            // A reported id overrides the one derived from the ordinal, because a store that comes
-            // from elsewhere keeps its id.
+            // A broker's id is normally its ordinal plus one, and 0 means that it has none yet. A
+            // reported id takes precedence, because a store that comes from elsewhere keeps its id.
             let reported_id = status.map(|status| status.report.id).filter(|id| *id != 0);
             if let Some(id) = reported_id {
                 pods_by_id.insert(id, broker.pod.clone());
@@ -259,6 +266,7 @@ impl ObservedBrokerGroup {
                 pods_by_id.entry(id).or_insert_with(|| broker.pod.clone());
             }
 
+            // Without a master, the broker's role and lag stay unknown.
             if let Some((master, state)) = master.zip(state) {
                 broker.compare_with_elected_master(status, master, state);
                 if broker.role == Some(BrokerStatusRole::Master) {
@@ -268,7 +276,7 @@ impl ObservedBrokerGroup {
             self.brokers.push(broker);
         }
 
-        self.lacks_copies = master.is_some_and(|master| master.refuses_sends);
+        self.lacks_in_sync_slave = master.is_some_and(|master| master.refuses_sends);
         self.failover = Some(ObservedFailoverGroup {
             state: state.cloned(),
             pods: pods_by_id,
@@ -280,7 +288,8 @@ impl ObservedBrokerGroup {
         });
     }
 
-    /// Fills in the state of a dledger group, from the report of its leader.
+    /// Fills in the state of a dledger group, from the report of its leader. `pods` holds the
+    /// ordinal of each broker, and its pod if that exists.
     fn observe_members(
         &mut self,
         cluster: &ValidatedClusterSpec,
@@ -308,6 +317,8 @@ impl ObservedBrokerGroup {
                     BrokerStatusRole::Slave
                 };
 
+                // A member gets a role only if it responds itself. The rest is the leader's view of
+                // it.
                 broker.role = raft_report(*pod).is_some().then_some(role);
                 broker.lag_bytes = peer.map(|peer| if is_leader { 0 } else { peer.lag_bytes });
                 broker.in_sync = Some(peer.is_some_and(|peer| is_leader || peer.caught_up()));
@@ -319,7 +330,7 @@ impl ObservedBrokerGroup {
             self.brokers.push(broker);
         }
 
-        self.elected = leader.map(ObservedRaftGroup::from_leader);
+        self.raft = leader.map(ObservedRaftGroup::from_leader);
     }
 }
 
@@ -377,6 +388,9 @@ impl ObservedReplica {
 
         let report = &status.report;
         let is_master = report.id == master.report.id;
+
+        // A slave is in sync if the controller lists it as such, and its own report agrees: it
+        // follows the master of the current epoch, and its log is trusted.
         let follows = state.in_sync.contains(&report.id)
             && report.activity == ReplicaActivityInEpoch::Following
             && report.is_trusted

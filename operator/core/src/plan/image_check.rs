@@ -59,7 +59,8 @@ pub fn image_check_failed(pod: &Pod, why: &str) -> RejectedSpecChange {
     }
 }
 
-/// Decides which image checks a change needs, and which StatefulSets have to wait for them.
+/// Decides which image checks a change needs, and which StatefulSets have to wait for them. A check
+/// that has failed is reported as a refusal.
 ///
 /// `is_good` says whether an image has worked before. Such an image needs no check.
 pub(super) fn decide(
@@ -72,7 +73,9 @@ pub(super) fn decide(
         return plan;
     }
 
-    // There is one check pod for the name servers, and one for each placement of brokers.
+    // Find the StatefulSets whose new images need a check, and hold their old settings. They share
+    // equal check pods, so there is one for the name servers, and one for each placement of
+    // brokers.
     let mut check_pods = Vec::new();
     let (mut objects, _) = build_effective(cluster, observed);
     for set in objects.stateful_sets {
@@ -98,6 +101,7 @@ pub(super) fn decide(
         return plan;
     }
 
+    // Wait for every check that has not passed, whether it has failed or is still running.
     for pod in &check_pods {
         let check = observed.image_checks.get(&pod.name_any());
         match check.and_then(|check| check.outcome.as_ref()) {
@@ -137,6 +141,8 @@ fn has_desired_images(cluster: &ValidatedClusterSpec, observed: &ObservedCluster
         let lacks_tools = needs_tools && *name != name_servers && !applied.has_tools();
         images.all(|image| desired_images.contains(&image)) && !lacks_tools
     };
+
+    // The name servers and at least one broker group must have a record.
     let has_records = observed.records.contains_key(&name_servers) && observed.records.len() > 1;
     has_records && observed.records.iter().all(is_current)
 }
@@ -195,8 +201,8 @@ impl ImageCheckPlan {
                 set.spec.get_or_insert_default().template = held.template.clone();
                 record.applied = held.clone();
 
-                // The user may revert the change, and a pending operator update then has to wait as
-                // before.
+                // Keep a pending operator update if the held settings are the live ones. The user
+                // may revert the change, and that update then has to go on waiting as before.
                 let unchanged_record = observed
                     .records
                     .get(&name)

@@ -48,7 +48,8 @@ fn is_silent(pod: &ObservedPod) -> bool {
     pod.ready && !pod.terminating && pod.server.is_none()
 }
 
-/// Changes the selectors of the Services in a plan. Local clusters have no Services to lend.
+/// Lends the Services of the brokers that are down or about to restart, by changing their selectors
+/// in the plan. Local clusters have no Services to lend.
 pub fn lend_services(plan: &mut ReconcilePlan, observed: &ObservedCluster) {
     let restarts = Vec::from_iter(plan.restarts().iter().map(|restart| restart.pod.clone()));
     let serving_pod = |name: &str| {
@@ -59,12 +60,15 @@ pub fn lend_services(plan: &mut ReconcilePlan, observed: &ObservedCluster) {
 
     for group in lending_groups(&plan.cluster, observed) {
         let pods = || group.brokers.iter().map(|broker| &broker.pod);
+
+        // Lending helps only if a ready broker is left to receive the connections.
         if !pods().any(|name| serving_pod(name).is_some_and(|pod| pod.ready)) {
             continue;
         }
 
         for absent_pod in pods().filter(|name| serving_pod(name).is_none()) {
-            // A silent pod is still among the ready pods, so its Services must select the master.
+            // Normally the Services select all ready pods of the group (`None`). But a silent pod
+            // is itself among the ready pods, so its Services must select the master.
             let target = if observed.pod(absent_pod).is_some_and(is_silent) {
                 let Some(master) = &group.master else {
                     continue;
@@ -108,6 +112,8 @@ fn redirect_services(
             selector.insert(LABEL_POD_NAME.to_owned(), target.to_owned());
         } else {
             selector.remove(LABEL_POD_NAME);
+
+            // Only ready pods may receive the connections.
             spec.publish_not_ready_addresses = None;
         }
     }
@@ -174,6 +180,9 @@ fn candidate(
 pub fn election_watches(plan: &ReconcilePlan, observed: &ObservedCluster) -> Vec<ElectionWatch> {
     let watch_of = |group: ObservedBrokerGroup| {
         let pods = group.brokers.iter().filter_map(|b| observed.pod(&b.pod));
+
+        // The Services of the master and of silent pods go to the winner. The other pods are the
+        // candidates. A Service has the name of its pod.
         let (replaceable_pods, other_pods): (Vec<_>, Vec<_>) =
             pods.partition(|pod| is_silent(pod) || group.master.as_ref() == Some(&pod.name));
         let candidates = other_pods

@@ -150,8 +150,10 @@ pub fn recall(
     })
 }
 
-/// Takes the next migration step of each group, and stores the new stages in `cluster`. If
-/// `may_act` is false, it only reports the status.
+/// Takes the next migration step of each group, and stores the new stages in `cluster`. Problems
+/// that only the user can solve are added to `refusals`.
+///
+/// If `may_act` is false, it only reports the status and the refusals.
 pub(super) fn advance(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -186,16 +188,17 @@ pub(super) fn advance(
 
         refusals.extend(planner.reject_second_master());
         refusals.extend(planner.reject_incomplete_copy());
-        // A `takeOver` entry that is older than its group keeps the group in this stage until the
-        // user removes the entry.
-        if decision.stage == MigrationStage::Created && decision.waits {
+        // A group waits in the stage `Created` if its `takeOver` entry is older than the group
+        // itself. Such an entry may have been meant for an earlier cluster, so it is refused until
+        // the user removes it.
+        if decision.stage == MigrationStage::Created && decision.is_pending {
             refusals.push(RejectedSpecChange {
                 reason: RefusalReason::TakeoverRefused,
                 message: format!("{}: {}", planner.name, decision.message),
             });
         }
 
-        if may_act && decision.waits {
+        if may_act && decision.is_pending {
             plan.waiting
                 .get_or_insert_with(|| format!("{}: {}", planner.name, decision.message));
         }
@@ -242,6 +245,7 @@ pub(super) fn promotion(
         let gate = SafetyGate::new(cluster, observed);
         gate.check(GatedStep::StopPods(&stateful_set)).ok()?;
 
+        // The pod must be outdated, which shows that a restart gives it the config of a master.
         (is_slave && outdated.iter().any(|old| old.pod == pod.name)).then(|| PodRestart {
             pod: pod.name.clone(),
             evict: false,
@@ -255,12 +259,14 @@ pub(super) fn promotion(
 
 /// The next migration step of one group.
 struct GroupMigrationStep {
+    /// The stage to record for the group.
     stage: MigrationStage,
     update: Option<SourceConfigUpdate>,
+    /// The step to show in the status.
     step: MigrationStep,
     message: String,
     /// Whether the group has yet to reach the stage that the spec asks for.
-    waits: bool,
+    is_pending: bool,
 }
 
 impl GroupMigrationStep {
@@ -271,7 +277,7 @@ impl GroupMigrationStep {
             update: None,
             step: MigrationStep::TakingOver,
             message: message.into(),
-            waits: true,
+            is_pending: true,
         }
     }
 
@@ -314,11 +320,17 @@ impl GroupMigrationPlanner<'_> {
     }
 
     /// Returns the next step of the group, which is currently in `stage`.
+    ///
+    /// A group follows its source until the user requests the takeover. Then the source is closed,
+    /// and the first broker takes over. A takeover that has begun is cancelled if the user
+    /// withdraws the request, or if the copy loses its oldest messages.
     fn decide(&self, stage: MigrationStage) -> GroupMigrationStep {
         let is_requested = self.spec.take_over.contains(&self.name);
         let source = self.observed.source(self.group);
 
         match &stage {
+            // The request is older than the group, so it may have been meant for an earlier
+            // cluster. The group keeps following as if there were no request.
             MigrationStage::Created if is_requested => {
                 let message = format!(
                     "the group is newer than its entry in spec.bootstrap.migration.takeOver: to take over from the old master, remove {} there and add it again",
@@ -327,7 +339,7 @@ impl GroupMigrationPlanner<'_> {
                 GroupMigrationStep {
                     stage,
                     message,
-                    waits: true,
+                    is_pending: true,
                     ..self.follow(source, false)
                 }
             }
@@ -336,13 +348,15 @@ impl GroupMigrationPlanner<'_> {
             }
             MigrationStage::Closing { since, before } => match source {
                 Err(why) => GroupMigrationStep::taking_over(stage, why),
+                // The takeover continues while it is requested and the copy is complete.
                 Ok(source)
                     if is_requested
                         && self.observed.keeps_log_start(self.group, source).is_ok() =>
                 {
                     self.close(source, *since, before)
                 }
-                // Otherwise the takeover is cancelled, as soon as the source has its old keys back.
+                // Otherwise the takeover is cancelled. That is complete once the source has its
+                // original keys (`before`) back.
                 Ok(source) if source.keys == *before => GroupMigrationStep::taking_over(
                     MigrationStage::Following,
                     "the takeover is cancelled",
@@ -363,7 +377,7 @@ impl GroupMigrationPlanner<'_> {
                     "{} is the master: stop the old brokers of this group",
                     self.pod
                 ),
-                waits: false,
+                is_pending: false,
             },
         }
     }
@@ -377,10 +391,11 @@ impl GroupMigrationPlanner<'_> {
     ) -> GroupMigrationStep {
         let keep_following = |step, message| GroupMigrationStep {
             step,
-            waits: is_requested,
+            is_pending: is_requested,
             ..GroupMigrationStep::taking_over(MigrationStage::Following, message)
         };
 
+        // The group is still copying unless it has the oldest messages and has almost caught up.
         let followed_source = source.and_then(|source| {
             self.observed.keeps_log_start(self.group, source)?;
             self.observed.follows(&self.pod, source)?;
@@ -402,6 +417,8 @@ impl GroupMigrationPlanner<'_> {
             return keep_following(MigrationStep::InSync, why);
         }
 
+        // Record the original keys now. The source is first changed by the next plan, so that they
+        // are saved by then.
         let stage = MigrationStage::Closing {
             since: self.observed.now.as_second(),
             before: source.keys.clone(),
@@ -409,7 +426,9 @@ impl GroupMigrationPlanner<'_> {
         GroupMigrationStep::taking_over(stage, "the takeover begins")
     }
 
-    /// Returns the next step of a takeover that has begun, as listed in the module's documentation.
+    /// Returns the next step of a takeover that has begun: drain the source, close it, retire it,
+    /// and then let the first broker take over. The current keys of the source tell which step is
+    /// next.
     ///
     /// `since` is the start of the drain period, in seconds since 1970. `before` holds the original
     /// values of the source's keys.
@@ -451,7 +470,8 @@ impl GroupMigrationPlanner<'_> {
             };
         }
 
-        // Finally retire the source, once the first broker has everything.
+        // Finally retire the source, once the first broker has all its messages and metadata. When
+        // the source has retired, the first broker takes over.
         match self.check(GatedStep::TakeOver(self.group)) {
             Err(why) => closing(since, &why),
             Ok(()) if source.is_retired() => GroupMigrationStep::taking_over(
@@ -564,8 +584,8 @@ impl ObservedCluster {
     }
 
     /// Checks that the brokers of a group have the oldest messages of the source, and room to keep
-    /// them. Slaves are checked too, because they may become the master later. The error includes
-    /// the remedy.
+    /// them. Slaves are checked too unless the user ignores them, because they may become the
+    /// master later. The error includes the remedy.
     pub(super) fn keeps_log_start(
         &self,
         group: i32,
@@ -580,6 +600,8 @@ impl ObservedCluster {
             }
 
             match &pod.server {
+                // The copy begins later than the log of the source. Either the copy has deleted its
+                // oldest files, or the source has lost its log and has begun a new one.
                 Some(server) if server.log_start > source.start => {
                     if has_lost_log(source, server) {
                         return Err(format!(
@@ -631,7 +653,7 @@ impl ObservedCluster {
         if lag > super::MAX_LAG_BYTES {
             Err(format!("{name} has not caught up"))
         } else if source.is_retired()
-            || pod.is_some_and(|pod| pod.ready) && not_ready_reason.is_none()
+            || (pod.is_some_and(|pod| pod.ready) && not_ready_reason.is_none())
         {
             Ok(())
         } else {

@@ -31,8 +31,8 @@ pub struct ObservedCluster {
     pub listeners: BTreeMap<String, ListenerAddresses>,
     /// StatefulSets of this cluster, including those that are no longer wanted.
     pub stateful_sets: Vec<StatefulSet>,
-    /// The records that the last plan has left, including those of StatefulSets that somebody has
-    /// deleted.
+    /// The records that the last plan has written, including those of StatefulSets that somebody
+    /// has deleted.
     pub records: StatefulSetRecords,
     /// The groups on which the topic controller has placed each ordered topic. A group with an
     /// empty volume lacks these topics for a moment.
@@ -55,9 +55,9 @@ pub struct ObservedCluster {
     /// The configuration files in each ConfigMap.
     pub config_files: BTreeMap<String, BTreeMap<String, String>>,
     /// Whether it is the cluster's turn to receive the changes of this version of the operator.
-    pub takes_update: bool,
+    pub may_apply_update: bool,
     /// Whether the status says that a rolling restart is in progress.
-    pub rolls: bool,
+    pub is_rolling: bool,
     /// The last Kubernetes event about each pod that is not created or does not start, by pod name.
     pub events: BTreeMap<String, String>,
 }
@@ -108,9 +108,9 @@ impl ObservedCluster {
 
         let [name_server_versions, broker_versions] = self.kept_claim_record()?.versions;
         Some(if is_broker {
-            broker_versions.for_spec(&cluster.asked.broker)
+            broker_versions.for_spec(&cluster.pod_spec_hashes.broker)
         } else {
-            name_server_versions.for_spec(&cluster.asked.name_server)
+            name_server_versions.for_spec(&cluster.pod_spec_hashes.name_server)
         })
     }
 
@@ -152,8 +152,8 @@ impl ObservedCluster {
     /// The size from which a StatefulSet is resized to `desired_size`, or `None` if it can get that
     /// size at once.
     ///
-    /// If the record is lost, surplus pods still count. Otherwise they would all be stopped at
-    /// once.
+    /// If the record is lost, the size comes from the existing pods and claims, provided that it
+    /// exceeds `desired_size`. Otherwise the surplus pods would all be stopped at once.
     pub(super) fn size_before_resize(&self, stateful_set: &str, desired_size: i32) -> Option<i32> {
         let surplus = || {
             self.running_size(stateful_set)
@@ -178,6 +178,8 @@ impl ObservedCluster {
         stateful_set: &str,
     ) -> impl Iterator<Item = (&'a String, &'a ObservedClaim)> + use<'a> {
         let set = stateful_set.to_owned();
+
+        // `.` follows `-` in ASCII, so this range holds all names that begin with `{set}-`.
         let candidates = self.claims.range(format!("{set}-")..format!("{set}."));
         candidates.filter(move |(pod, _)| names::is_pod_of(pod, &set))
     }
@@ -264,7 +266,7 @@ pub struct ObservedConsole {
     /// change.
     pub is_rolling: bool,
     /// Why its newest pod is not created or does not run.
-    pub trouble: Option<String>,
+    pub failure_reason: Option<String>,
 }
 
 /// A pod, with the report of the process in it if it answered.
@@ -289,9 +291,10 @@ pub struct ObservedPod {
     /// When `ready` last changed, if that is known.
     pub ready_changed: Option<Timestamp>,
     pub terminating: bool,
-    /// Why it does not run: for example an image that cannot be pulled, no suitable node, or a
-    /// container that crashes.
-    pub trouble: Option<String>,
+    /// Why Kubernetes cannot run the pod or one of its containers: for example an image that cannot
+    /// be pulled, no suitable node, or a container that crashes. If only a sidecar fails, the
+    /// server may still respond.
+    pub failure_reason: Option<String>,
     /// How urgently a user wants this pod to be restarted, if at all.
     pub restart: Option<PodRestartUrgency>,
     /// Whether rolling restarts do not wait for this pod.
@@ -311,7 +314,7 @@ pub struct ObservedPod {
     pub requires_client_certificates: bool,
     /// The password with which its broker signs its own requests, and the other password that it
     /// accepts.
-    pub signs: Option<PasswordRotation>,
+    pub password_rotation: Option<PasswordRotation>,
     /// The report of its process; `None` if it did not answer.
     pub server: Option<ObservedServerStatus>,
 }
@@ -339,11 +342,8 @@ impl ObservedPod {
     /// Whether the pod cannot be scheduled, because its volume is on a node that is gone or accepts
     /// no pods.
     pub fn is_stranded(&self) -> bool {
-        let trouble = self.trouble.as_deref().unwrap_or_default();
-        self.node.is_none()
-            && VOLUME_OUT_OF_REACH
-                .iter()
-                .any(|text| trouble.contains(text))
+        let reason = self.failure_reason.as_deref().unwrap_or_default();
+        self.node.is_none() && VOLUME_OUT_OF_REACH.iter().any(|text| reason.contains(text))
     }
 
     /// The report of its broker, if that runs in controller mode.

@@ -44,6 +44,9 @@ pub(super) struct RestartCanaryStatus {
 
 /// Chooses the brokers that restart now: always the first candidate, and any others that may
 /// restart together with it. Each group has at most one candidate.
+///
+/// A further candidate joins if the limit for its role allows it, if no chosen broker shares its
+/// PodDisruptionBudget, and if every shared topic keeps a writable queue.
 pub(super) fn choose(
     cluster: &ValidatedClusterSpec,
     gate: &SafetyGate<'_>,
@@ -59,6 +62,8 @@ pub(super) fn choose(
     let mut interrupted_groups = Vec::new();
     let mut used_budgets = BTreeSet::new();
     for candidate in candidates {
+        // Masters and slaves are limited separately. Until a canary in the same role runs with the
+        // new settings, only one broker in that role restarts.
         let (count, limit, has_canary) = if candidate.is_master {
             (&mut master_count, max_masters, canaries.master)
         } else {
@@ -66,7 +71,8 @@ pub(super) fn choose(
         };
         let is_within_limit = *count == 0 || (has_canary && *count < limit);
 
-        // A synchronous master rejects messages while its slave is down.
+        // A group stops accepting messages while its master restarts, and in synchronous mode also
+        // while its slave restarts.
         let interrupts_group = candidate.is_master || cluster.mode == ClusterMode::MasterSlaveSync;
         let step = GatedStep::RestartInParallel {
             group: candidate.group,

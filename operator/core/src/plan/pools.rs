@@ -55,7 +55,11 @@ impl ObservedClaim {
     }
 }
 
-/// Stores in `cluster` all groups that exist, their pools, and the volumes to replace.
+/// Stores in `cluster` all groups that exist, the pool that each has for now, and the volumes to
+/// replace.
+///
+/// A group gets the pool of the spec, unless that would move it to another storage class and the
+/// move cannot begin yet. The returned plan gives the first reason why a move waits or is refused.
 pub(super) fn recall(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -66,9 +70,9 @@ pub(super) fn recall(
     // may not reach its volume.
     let mut group_in_motion = moving_group(cluster, observed);
     for group in scaling::existing_groups(cluster, observed) {
-        let recorded = recorded_pool(cluster, observed, group);
+        let old_pool = recorded_pool(cluster, observed, group);
         if !cluster.broker.desired_groups.contains(&group) {
-            keep_leaving_group(cluster, group, recorded.as_deref());
+            keep_leaving_group(cluster, group, old_pool.as_deref());
             continue;
         }
 
@@ -77,17 +81,24 @@ pub(super) fn recall(
         let volumes = GroupVolumes::observe(cluster, observed, group, class.as_deref());
         let name = cluster.broker.name(group);
 
-        // A group that has volumes of both classes, for example after a revert, can only continue.
-        let is_class_recorded = recorded
+        // A move has begun if the record already has the new class, or if the group has volumes of
+        // both classes, for example after a revert. Such a move can only continue. A group whose
+        // class does not change is treated in the same way.
+        let is_class_recorded = old_pool
             .as_ref()
-            .is_none_or(|recorded| recorded.storage_class_name == class);
+            .is_none_or(|old_pool| old_pool.storage_class_name == class);
         let has_begun = is_class_recorded || volumes.is_mixed();
 
-        // A replica on a smaller volume would delete unread messages, and still count as in sync.
+        // New volumes must be as large as those they replace: a replica on a smaller volume would
+        // delete unread messages, and still count as in sync. So `min_size` is set if the spec asks
+        // for less.
         let desired_size = cluster.broker.storage_of(group).size;
         let min_size = volumes
             .largest_replaced_size()
             .filter(|size| size_bytes(size) > size_bytes(&desired_size));
+
+        // A move is refused if the volumes would shrink, if it would have to delete somebody else's
+        // claim, or if the master cannot hand over.
         let refusal = if let Some(min_size) = min_size {
             Arc::make_mut(&mut pool).size = Some(min_size.clone());
             Some(size_refusal(&name, min_size))
@@ -106,16 +117,17 @@ pub(super) fn recall(
             && (!volumes.has_to_move() || (is_its_turn && elects_now(cluster, observed, group)));
         if !has_begun
             && !may_begin
-            && let Some(recorded) = recorded
+            && let Some(old_pool) = old_pool
         {
             if refusal.is_none() && !cluster.hibernated {
                 plan.waiting.get_or_insert(format!(
                     "{name} changes its storage class when it has an elected master, and no other group is moving"
                 ));
             }
-            pool = Arc::new(recorded.into_owned());
+            pool = Arc::new(old_pool.into_owned());
         }
 
+        // A group that has volumes to replace is moving, so the groups after it have to wait.
         cluster.broker.groups.insert(group, pool);
         if mark_volumes(cluster, observed, group) {
             group_in_motion.get_or_insert(group);
@@ -350,8 +362,8 @@ pub(super) fn replaces_volume(cluster: &ValidatedClusterSpec, pod: &ObservedPod)
         && pod.restart != Some(PodRestartUrgency::Now)
 }
 
-/// Returns the step that takes the place of `restarts` if one of them replaces a volume. That step
-/// is a rebuild, or a handover if the pod is still the master.
+/// Returns the step that takes the place of `restarts` if one of them replaces a volume, and the
+/// gate allows that. That step is a rebuild, or a handover if the pod is still the master.
 pub(super) fn replacement(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -372,9 +384,11 @@ pub(super) fn replacement(
             return Some(DisruptivePlanStep::Rebuild(restart.clone()));
         }
 
-        // The master hands over first, and gets its new volume as a slave.
+        // The master hands over first, and gets its new volume as a slave. With failover, the
+        // controller promotes the successor. In a dledger group, the leader transfers its
+        // leadership.
         let why = format!("{} gets a volume of another storage class", pod.name);
-        let step = match &group.elected {
+        let step = match &group.raft {
             None => failover::switchover(cluster, observed, &group, &why)?,
             Some(_) => PlannedMembershipStep {
                 change: PlannedMembershipChange::Transfer {

@@ -28,8 +28,11 @@ pub(super) struct ReplicaRebuildPlan {
     pub(super) refusals: Vec<RejectedSpecChange>,
 }
 
-/// Decides about all rebuild requests. `ongoing_change` describes a change of the cluster that is
-/// in progress, and for which rebuilds have to wait.
+/// Decides about all rebuild requests: picks the first pod that may lose its volume now, and
+/// returns a refusal for each request that is blocked.
+///
+/// `ongoing_change` describes a change of the cluster that is in progress, and for which rebuilds
+/// have to wait.
 pub(super) fn decide(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -75,7 +78,8 @@ pub(super) fn decide(
             continue;
         }
 
-        // There is no revision while Kubernetes is still processing a change of the StatefulSet.
+        // Only one pod is rebuilt at a time. It has to wait while Kubernetes is still processing a
+        // change of its StatefulSet, because there is no target revision then.
         let set = observed.stateful_set(&desired.stateful_set);
         if rebuilds.next.is_none()
             && let Some(revision) = target_revision(set)
@@ -120,6 +124,7 @@ pub(crate) fn stranded_remedy(
         (REBUILD_ACCEPT_LOSS, Vec::from_iter(losses).join(", and "))
     };
 
+    // If a pool restricts where a stranded broker may run, changing the pool is a remedy too.
     let is_placed_by_pool = |desired: &DesiredPod| {
         desired.component == ClusterComponent::Broker
             && cluster.broker.pool(desired.group).pod_settings.placement

@@ -36,7 +36,8 @@ impl BrokerGroupResizePlan {
     }
 }
 
-/// Decides how many brokers every group has for now, and stores that in `cluster`.
+/// Decides how many brokers every group has for now, and stores that in `cluster`. Its map
+/// `broker.staged` holds the size of each group that has not reached the desired size.
 pub(super) fn plan_resize(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -46,10 +47,14 @@ pub(super) fn plan_resize(
 
     for group in cluster.broker.group_numbers() {
         let set = names::broker_group(&cluster.name, group);
+
+        // A new group gets the desired size at once.
         let Some(current_size) = observed.size_before_resize(&set, desired_size) else {
             continue;
         };
 
+        // A group does not shrink while the gate forbids stopping its pods, which it does while one
+        // of their claims is being deleted.
         if current_size > desired_size
             && let Err(blocker) =
                 SafetyGate::new(cluster, observed).check(GatedStep::StopPods(&set))
@@ -90,11 +95,13 @@ fn next_size(
     if has_failover && !cluster.failover.is_wanted() {
         return current_size;
     }
+
     // With fixed roles, all new slaves are added at once.
     if !is_dledger && !has_failover && desired_size >= current_size {
         return desired_size;
     }
-    // The previous removal must finish before the next step.
+
+    // The previous removal must finish before the next step, so wait until its pod is gone.
     if let Some(pod) = surplus_pod(cluster, observed, group, current_size) {
         if current_size != desired_size {
             plan.wait(format!("{pod} is being removed"));
@@ -198,9 +205,12 @@ impl BrokerGroupResizer<'_> {
 
     /// Takes one step towards the desired members of a dledger group. Returns the number of pods
     /// that should exist now.
+    ///
+    /// Changes of the membership come first, and are stored in `plan`. The number of pods changes
+    /// only when no such change is left.
     fn resize_dledger_group(&self, plan: &mut BrokerGroupResizePlan) -> i32 {
         let size = self.current_size;
-        let Some(raft) = &self.group.elected else {
+        let Some(raft) = &self.group.raft else {
             if size != self.desired_size {
                 let name = &self.group.name;
                 plan.wait(format!(
@@ -214,6 +224,9 @@ impl BrokerGroupResizer<'_> {
         if plan.step.is_some() {
             return size;
         }
+
+        // Take the first step that applies: add or wait for a member, move the leadership away from
+        // a fenced member, or remove a member.
         if !self.admit_members(raft, plan) {
             return size;
         }
@@ -234,8 +247,10 @@ impl BrokerGroupResizer<'_> {
         }
     }
 
-    /// Adds the next running pod that is not a member yet, or waits for a member that is not ready
-    /// for a resize. Returns true if neither is necessary.
+    /// Checks the members that stay. Plans to add the first running pod that is not a member yet,
+    /// or notes in `plan` that the resize waits for a member to catch up or to vote.
+    ///
+    /// Returns true if neither is necessary, so that the resize may continue.
     fn admit_members(&self, raft: &ObservedRaftGroup, plan: &mut BrokerGroupResizePlan) -> bool {
         let name = &self.group.name;
         let is_growing = self.current_size < self.desired_size;
@@ -264,7 +279,8 @@ impl BrokerGroupResizer<'_> {
                 return false;
             }
 
-            // A new member is started only when all others are healthy.
+            // A new member is started only when all others are in sync. The leader reports no lag
+            // for a broker that is not a member yet.
             if is_growing && broker.in_sync != Some(true) {
                 let condition = broker.lag_bytes.map_or("is a member", |_| "has caught up");
                 plan.wait(format!(
@@ -273,6 +289,9 @@ impl BrokerGroupResizer<'_> {
                 ));
                 return false;
             }
+
+            // The size changes only when all remaining members vote, because it affects the
+            // majority.
             if (is_growing || is_shrinking) && broker.voter != Some(true) {
                 plan.wait(format!("{name} changes further when {} votes", broker.pod));
                 return false;

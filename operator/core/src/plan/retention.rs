@@ -104,13 +104,16 @@ impl ObservedClaim {
             .cloned()
             .collect();
 
-        // The cluster is a second owner, but not the controller: Kubernetes does not change the
-        // owners of a claim that has another controller.
+        // If the claim is to be deleted, the cluster becomes its second owner, so that the claim
+        // survives when only the StatefulSet is deleted. A claim that is about to be deleted with a
+        // former StatefulSet or cluster is not adopted.
         let may_adopt = self.owners().any(is_live_set) || !self.follows_owner(cluster);
         if deletes_claims(set)
             && !is_scaled_in
             && may_adopt
             && let Some(cluster_owner) = set.owner_references().first()
+        // The cluster must not be the controller: Kubernetes does not change the owners of a claim
+        // that has another controller.
         {
             owners.push(OwnerReference {
                 controller: None,
@@ -225,6 +228,9 @@ pub(super) fn is_released(
         return false;
     }
 
+    // All claims must be marked as released, and no owner may work against the policy. The cluster
+    // as an owner would keep a claim alive, and the StatefulSet would delete one that is to be
+    // retained.
     let overrides_policy = |owner: &OwnerReference| {
         is_cluster(owner, cluster) || (!should_delete && is_stateful_set(owner, set))
     };
@@ -234,7 +240,7 @@ pub(super) fn is_released(
 }
 
 /// Sets the retention policies of all StatefulSets, and records the volumes of each broker group.
-/// Returns the changes to claims that these policies need.
+/// Returns an update for each claim whose owners, release mark or record have to change.
 ///
 /// The `released` group and the StatefulSets that shrink get `storage.whenScaled`. `last_good`
 /// holds the last good versions of the name servers and of the brokers, which are recorded on the
@@ -249,6 +255,8 @@ pub(super) fn apply(
     let mut updates = Vec::new();
     for set in &mut objects.stateful_sets {
         let name = set.name_any();
+
+        // The StatefulSet of the name servers has no group.
         let group: Option<i32> = set
             .labels()
             .get(LABEL_GROUP)
@@ -257,6 +265,7 @@ pub(super) fn apply(
         let is_removed = group.is_some() && group == released;
         let removes_pods = !cluster.hibernated && shrinks(observed, set);
 
+        // `storage.whenScaled` applies only while the operator itself removes the group or a pod.
         let spec = set.spec.get_or_insert_default();
         let policy = spec
             .persistent_volume_claim_retention_policy
@@ -274,7 +283,9 @@ pub(super) fn apply(
             record_volumes(cluster, observed, &name, group, record);
         }
 
-        // The claims of a new group count as released, because they hold no messages yet.
+        // Work out the release mark and the record for the group's claims. The claims of a new
+        // group count as released, because they hold no messages yet. Only a group that has run and
+        // is not released gets a record, from which a recreated cluster can resume it.
         let close_reason = group.and_then(|group| cluster.broker.closed.get(&group));
         let is_released = is_removed || close_reason == Some(&BrokerGroupCloseReason::New);
         let group_record = match group {
@@ -289,11 +300,15 @@ pub(super) fn apply(
             .get(&name)
             .map_or(0, |record| record.replicas);
         for (pod, claim) in observed.claims_of(&name) {
+            // A volume on which no broker has started has nothing to resume.
             let record = if observed.has_used_volume(pod) {
                 group_record.as_ref()
             } else {
                 None
             };
+
+            // The claim of a pod that is being scaled in is deleted with that pod, if the policy
+            // says so.
             let is_deleted_with_pod = storage.when_scaled == VolumeRetentionPolicy::Delete
                 && names::ordinal_of(pod) >= Some(replicas)
                 && (observed.pod(pod).is_some() || claim.is_owned_by("Pod"));
@@ -424,11 +439,16 @@ pub(super) fn emptied_groups(
     let is_emptied = |group: &i32| {
         let name = names::broker_group(&cluster.name, *group);
         let claims = || member_claims(observed, &name).map(|(_, claim)| claim);
+
+        // If a claim of a member has a record, the group still has that volume, and the record says
+        // whether the topics have arrived.
         if let Some(record) = claims().find_map(|claim| ClaimRecord::read(&claim.metadata)) {
             return record.lacks_metadata;
         }
 
-        // A recreated claim has no record, but it may still be bound to the same volume.
+        // Otherwise the group is emptied if none of its recorded volumes is left. Volumes are
+        // compared, because a recreated claim has no record but may still be bound to the same
+        // volume.
         observed.records.get(&name).is_some_and(|record| {
             let mut volumes = claims().filter_map(|claim| claim.volume.as_ref());
             !record.volumes.is_empty() && !volumes.any(|volume| record.volumes.contains(volume))
@@ -483,8 +503,8 @@ pub(super) fn resumes_all_groups(
 }
 
 /// Asserts in debug builds that a plan removes or releases no group that may have unread messages.
-/// Such messages are lost if the group's StatefulSet is left out of the plan, or gets the wrong
-/// policy.
+/// Such messages are lost if the group's StatefulSet is left out of the plan, or gets another
+/// policy than `storage.whenDeleted`.
 pub(super) fn assert_drained(plan: &ReconcilePlan, observed: &ObservedCluster) {
     let cluster = &plan.cluster;
     let broker = &plan.cluster.broker;

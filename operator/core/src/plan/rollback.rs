@@ -115,7 +115,7 @@ impl RevertibleSettings {
         };
 
         if component == ClusterComponent::NameServer {
-            mark_rolled_back(&mut cluster.asked.name_server);
+            mark_rolled_back(&mut cluster.pod_spec_hashes.name_server);
             let server = &mut cluster.name_server;
             server.image = self.image;
             server.config = self.config;
@@ -124,8 +124,10 @@ impl RevertibleSettings {
             return;
         }
 
-        mark_rolled_back(&mut cluster.asked.broker);
+        mark_rolled_back(&mut cluster.pod_spec_hashes.broker);
         let broker = &mut cluster.broker;
+
+        // Groups that are new since these settings were recorded keep their pod settings.
         for (group, pool) in &mut broker.groups {
             if let Some(settings) = self.pool_settings(*group, &pool.name) {
                 Arc::make_mut(pool).pod_settings.clone_from(settings);
@@ -136,6 +138,8 @@ impl RevertibleSettings {
         if let Some(image) = self.tools_image {
             broker.tools_image = image;
         }
+
+        // These settings have no dynamic keys, so those stay as the spec has them.
         broker.config.retain(|key, _| keys::is_dynamic(key));
         broker.config.extend(self.config);
         broker.shutdown_drain_ms = self.shutdown_drain_ms.unwrap_or(broker.shutdown_drain_ms);
@@ -209,8 +213,11 @@ impl RevertibleSettings {
     }
 
     /// Returns the name of a setting that has changed from `self` to `new` and must not be rolled
-    /// back, if there is one.
+    /// back, if there is one. The name is meant for status messages.
+    ///
+    /// `has_run_other_image` says whether a server has run with another image than that of `self`.
     fn irreversible_change<'a>(&self, new: &'a Self, has_run_other_image: bool) -> Option<&'a str> {
+        // First compare the fingerprints of the settings that are never rolled back.
         let mut parts = new.irreversible.iter();
         if let Some((name, _)) =
             parts.find(|(name, hash)| self.irreversible.get(*name) != Some(hash))
@@ -218,7 +225,8 @@ impl RevertibleSettings {
             return Some(name);
         }
 
-        // The former nodes may not reach volumes of the new class.
+        // A group that has moved to another storage class cannot return, because its former nodes
+        // may not reach volumes of the new class.
         let has_moved = |old: &RevertiblePool| {
             new.pools.iter().any(|new| {
                 old.storage_class_name != new.storage_class_name
@@ -229,7 +237,8 @@ impl RevertibleSettings {
             return Some("the storage class");
         }
 
-        // A volume or variable that the pods no longer get may be a credential that was revoked.
+        // A volume or variable that the pods no longer get may be a credential that was revoked,
+        // and a rollback must not bring it back. Empty directories and literal values are exempt.
         let mut volumes = self
             .pod
             .volumes
@@ -324,11 +333,11 @@ struct PodFailure<'a> {
 impl PodFailure<'_> {
     /// Whether the pod fails because its node cannot pull an image.
     fn is_pull_failure(&self) -> bool {
-        let trouble = self.pod.and_then(|pod| pod.trouble.as_deref());
-        trouble.is_some_and(|trouble| {
+        let failure_reason = self.pod.and_then(|pod| pod.failure_reason.as_deref());
+        failure_reason.is_some_and(|failure_reason| {
             PULL_FAILURES
                 .iter()
-                .any(|reason| trouble.starts_with(reason))
+                .any(|reason| failure_reason.starts_with(reason))
         })
     }
 }
@@ -362,9 +371,9 @@ impl RolloutGuard {
         let scope = fingerprint(&json!({
             "uid": cluster.uid,
             "generation": cluster.generation,
-            "nameServerSpec": cluster.asked.name_server,
-            "brokerSpec": cluster.asked.broker,
-            "overrides": cluster.asked.overrides,
+            "nameServerSpec": cluster.pod_spec_hashes.name_server,
+            "brokerSpec": cluster.pod_spec_hashes.broker,
+            "overrides": cluster.pod_spec_hashes.overrides,
         }));
         let mut guard = Self {
             record,
@@ -379,19 +388,24 @@ impl RolloutGuard {
         guard.retry_if_cause_is_gone(cluster, observed);
         guard.apply_rollbacks(cluster);
 
-        // A rollback changes the fingerprint of the spec, so send checks are compared afterwards.
+        // A rollback changes the fingerprint of the brokers' spec, and send checks are compared by
+        // that fingerprint. So evaluate them only after the rollbacks have been applied.
         cluster.rollout.send_failures = send_check::failures(cluster, observed, &guard.record);
-        guard.brokers_spec.clone_from(&cluster.asked.broker);
+        guard
+            .brokers_spec
+            .clone_from(&cluster.pod_spec_hashes.broker);
         guard
     }
 
     /// Ends the rollbacks that were made for another spec, or for the images of another operator
-    /// version.
+    /// version. Also allows a new spec to be retried once, even if the previous spec has been.
     fn end_superseded_rollbacks(&mut self, observed: &ObservedCluster) {
         let components = self.record.components.iter_mut().zip(COMPONENTS);
         for ((record, component), desired) in components.zip(&self.desired) {
-            // The images of another operator version are an update, which may have to wait.
-            let may_update = observed.takes_update
+            // Other images within the same scope come from a new version of the operator. They end
+            // the rollback only on the cluster's turn to be updated, or if they restore the last
+            // good settings, so that no pod changes.
+            let may_update = observed.may_apply_update
                 || record
                     .last_good
                     .as_ref()
@@ -404,8 +418,8 @@ impl RolloutGuard {
             }
             record.rollback = None;
 
-            // The new settings may be the repair, and a pod that still crashes has not tried them
-            // yet. Without last good settings, its crash cannot start another rollback.
+            // A pod that still crashes has not tried the new settings yet, and they may repair it.
+            // Forget the last good settings, so that its crash cannot start another rollback.
             let mut pods = observed
                 .pods
                 .iter()
@@ -472,7 +486,7 @@ impl RolloutGuard {
             .then(|| PendingUpgrade {
                 from: None,
                 to: cluster.operator_version.clone(),
-                waits: None,
+                blocker: None,
             })
     }
 
@@ -508,6 +522,8 @@ impl RolloutGuard {
         objects: &DesiredKubeObjects,
         roll: &RollingRestartPlan,
     ) -> Vec<RejectedSpecChange> {
+        // Remember with which spec each group has passed its send check, so that a later failure
+        // can be blamed on the change.
         let passed_groups =
             send_check::passed(observed).map(|group| (group, self.brokers_spec.clone()));
         self.record.passed.extend(passed_groups);
@@ -518,6 +534,8 @@ impl RolloutGuard {
             "correct the spec, or remove the cause; the spec is tried again when it changes, or when a pod with its settings can start beside the servers"
         };
 
+        // The name servers are reviewed first, so the brokers see their rollback as
+        // `previous_rollback`.
         let mut refusals = Vec::new();
         let mut previous_rollback: Option<Rollback> = None;
         let components = self.record.components.iter_mut().zip(COMPONENTS);
@@ -529,13 +547,16 @@ impl RolloutGuard {
                 component,
             };
 
+            // The pods can be judged only once Kubernetes has the settings of this plan. Until
+            // then, no pod is suspected of failing.
             if let Some(applied) = state.applied_settings(objects) {
                 // Passed send checks are remembered only for the duration of a rolling restart.
                 if component == ClusterComponent::Broker && state.is_settled() {
                     self.record.passed.clear();
                 }
 
-                // Brokers do not try their part of a change that has failed in the name servers.
+                // If the name servers are rolled back, the brokers share that rollback instead of
+                // trying their part of the change.
                 let current = desired.with_applied_images(applied);
                 if record.rollback.is_none() && record.can_roll_back(&current) {
                     record.rollback.clone_from(&previous_rollback);
@@ -675,7 +696,7 @@ impl ComponentRolloutRecord {
 
     /// Records the `current` settings as good if the component works with them, or starts a
     /// rollback if a pod fails because of them. Returns a refusal if that failure must not be
-    /// rolled back.
+    /// rolled back, and `None` in all other cases.
     ///
     /// `scope` and `images` are stored in a new [`Rollback`].
     fn review(
@@ -692,25 +713,28 @@ impl ComponentRolloutRecord {
             return None;
         }
 
-        // A server that responds with another image may already have written to its store.
+        // Note whether a server responds with another image than the last good one. It may already
+        // have written to its store, which rules out a rollback of the image.
         let pods = state.pods();
         let has_other_image = self.last_good_version.as_ref()?.image.as_deref() != applied.image();
         let mut updated_pods = pods.iter().filter_map(|desired| state.current_pod(desired));
         self.has_run_other_image |= has_other_image && updated_pods.any(|pod| pod.server.is_some());
 
+        // A rollback needs settings to return to, and a pod that fails.
         let good = self.last_good.as_ref()?;
         let may_affect_scheduling = good.resources != current.resources
             || good.pod != current.pod
             || good.changed_group(&current).is_some();
         let failure = state.failure(&pods, may_affect_scheduling)?;
 
-        // A rollback does not help if it needs the same images from the same registry.
+        // A rollback does not help against a pull failure if it needs the same image, with the same
+        // pod settings and so the same pull secrets.
         let is_pull_failure = failure.is_pull_failure();
         if is_pull_failure && good.image == current.image && good.pod == current.pod {
             return None;
         }
-        // Nor does it help if the pod fails with the last good settings. After a crash, these no
-        // longer count as good, so the next settings get all the time they need.
+        // Nor does a rollback help if the pod fails with the last good settings themselves. If it
+        // crashes with them, forget them, so that the next change is not rolled back to them.
         if good.is_same_as(&current) {
             if failure.pod.is_some_and(crashes) {
                 self.last_good = None;
@@ -718,7 +742,8 @@ impl ComponentRolloutRecord {
             return None;
         }
 
-        // Give the pod until its deadline to recover.
+        // Give the pod until its deadline to recover. `suspect` carries the start of its failure
+        // from one reconcile to the next.
         let now = state.observed.now.as_second();
         let failing_since = match previous_suspect {
             Some((name, since)) if name == failure.name => since,
@@ -741,6 +766,8 @@ impl ComponentRolloutRecord {
             });
         }
 
+        // Start the rollback. If the pull secrets have changed, a pull failure may only mean that
+        // the new Secret does not exist yet, which is an external cause.
         let lacks_pull_secret =
             is_pull_failure && good.pod.image_pull_secrets != current.pod.image_pull_secrets;
         self.suspect = None;
@@ -773,11 +800,15 @@ fn belongs_to(component: ClusterComponent, pod: &ObservedPod) -> bool {
 
 /// Whether a pod has a node, but its server exits or cannot be started there.
 fn crashes(pod: &ObservedPod) -> bool {
-    let is_crash = |trouble: &String| !NOT_CRASHES.iter().any(|reason| trouble.starts_with(reason));
+    let is_crash = |failure_reason: &String| {
+        !NOT_CRASHES
+            .iter()
+            .any(|reason| failure_reason.starts_with(reason))
+    };
     !pod.terminating
         && !pod.ignored
         && pod.server.is_none()
-        && pod.trouble.as_ref().is_some_and(is_crash)
+        && pod.failure_reason.as_ref().is_some_and(is_crash)
 }
 
 /// The name servers or the brokers, as a plan sees them.
@@ -880,16 +911,20 @@ impl<'a> ComponentState<'a> {
     }
 
     /// Returns how one pod fails with the current settings: it crashes, stays pending, or belongs
-    /// to a group that fails its send check.
+    /// to a group that fails its send check. Returns `None` if it does not fail.
+    ///
+    /// A pending pod is a failure only if the change `may_affect_scheduling`.
     fn pod_failure(
         &self,
         desired: &DesiredPod,
         may_affect_scheduling: bool,
     ) -> Option<PodFailure<'a>> {
         let name = &desired.pod;
+
+        // `pod` is `None` if the pod is missing, or still has older settings.
         let pod = self.current_pod(desired);
-        let trouble = pod.and_then(|pod| pod.trouble.as_ref());
-        let detail = trouble
+        let failure_reason = pod.and_then(|pod| pod.failure_reason.as_ref());
+        let detail = failure_reason
             .or(self.observed.events.get(name))
             .map(|detail| format!(": {detail}"))
             .unwrap_or_default();
@@ -900,11 +935,12 @@ impl<'a> ComponentState<'a> {
                 pod,
                 why: format!("{name} cannot run with the new settings{detail}"),
                 deadline: 0,
-                has_external_cause: trouble
-                    .is_some_and(|trouble| trouble.starts_with(CONFIG_ERROR)),
+                has_external_cause: failure_reason
+                    .is_some_and(|failure_reason| failure_reason.starts_with(CONFIG_ERROR)),
             });
         }
 
+        // A pod is pending if it has not been created, or has no IP yet.
         let is_pending = self.observed.pod(name).is_none()
             || pod.is_some_and(|pod| pod.ip.is_none() && !pod.terminating && !pod.ignored);
         if is_pending && may_affect_scheduling {
@@ -917,6 +953,7 @@ impl<'a> ComponentState<'a> {
             });
         }
 
+        // A failed send check is blamed only on brokers that already have the current settings.
         if self.component != ClusterComponent::Broker || pod.is_none() {
             return None;
         }

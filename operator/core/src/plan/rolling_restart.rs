@@ -92,7 +92,7 @@ impl ClassifiedPod<'_> {
     /// repair it.
     fn repair(&self) -> Option<&PodRestart> {
         match (&self.state, self.availability()) {
-            (PodRestartState::Due(restart), Some(PodAvailability::Nothing)) => Some(restart),
+            (PodRestartState::Due(restart), Some(PodAvailability::NotServing)) => Some(restart),
             _ => None,
         }
     }
@@ -103,7 +103,7 @@ impl ClassifiedPod<'_> {
     /// clients, and the state of its group is unknown.
     fn regular_restart(&self) -> Option<&PodRestart> {
         match (&self.state, self.availability()) {
-            (PodRestartState::Due(restart), None | Some(PodAvailability::Behind)) => Some(restart),
+            (PodRestartState::Due(restart), None | Some(PodAvailability::Lagging)) => Some(restart),
             _ => None,
         }
     }
@@ -127,14 +127,17 @@ impl ClassifiedPod<'_> {
         }
     }
 
-    /// Returns why working pods have to wait for this pod. A broker that lags behind serves no
-    /// client, so if it has to restart anyway, the pods before it need not wait.
+    /// Returns why working pods have to wait for this pod, if it is unhealthy.
+    ///
+    /// A pod that is away, or whose revision is pending, is reported by [`Self::unfinished_step`]
+    /// instead. A broker that lags behind serves no client, so if it has to restart anyway, the
+    /// others need not wait for it.
     fn delays_others(&self) -> Option<&String> {
         let unhealthy = self.unhealthy.as_ref()?;
         let delays = match self.state {
             PodRestartState::Away | PodRestartState::RevisionPending => false,
             PodRestartState::UpToDate => true,
-            _ => unhealthy.availability != PodAvailability::Behind,
+            _ => unhealthy.availability != PodAvailability::Lagging,
         };
         delays.then_some(&unhealthy.why)
     }
@@ -160,8 +163,9 @@ fn restart_order(
         .map(|group| ObservedBrokerGroup::observe(cluster, observed, *group))
         .collect();
 
-    // Brokers that are about to be removed take part only if they need a new address. Failover is
-    // turned off before a group shrinks, and that requires all its brokers to be healthy.
+    // Brokers that are about to be removed take part only if they need a new address. Without it
+    // they stay unhealthy, and can block their own removal: failover is turned off before a group
+    // shrinks, and that requires all its brokers to be healthy.
     let needs_new_address = |desired: &DesiredPod| {
         observed
             .pod(&desired.pod)
@@ -172,12 +176,14 @@ fn restart_order(
         .filter(|desired| !is_surplus_member(cluster, &desired.pod) || needs_new_address(desired))
         .collect();
 
-    // The sort is stable, so pods with equal keys stay ordered from the highest ordinal down.
+    // Name servers come first, then one group after the other. Within a group, lagging brokers come
+    // first and the master last. The sort is stable, so pods with equal keys stay ordered from the
+    // highest ordinal down.
     pods.sort_by_cached_key(|desired| {
         let group = group_of(&groups, desired);
         let is_master = group.is_some_and(|group| group.master.as_ref() == Some(&desired.pod));
         let is_behind = check_healthy(observed, desired, group)
-            .is_err_and(|unhealthy| unhealthy.availability == PodAvailability::Behind);
+            .is_err_and(|unhealthy| unhealthy.availability == PodAvailability::Lagging);
         (desired.component, desired.group, is_master, !is_behind)
     });
     (pods, groups)
@@ -202,9 +208,9 @@ fn restart_reason(
     pod: &ObservedPod,
     revision: &str,
 ) -> Option<String> {
-    // The container of a failed pod would read the restored config file by itself, but only after a
-    // growing back-off.
-    if pod.trouble.is_some() && cluster.rollout.failed_pods.contains(&pod.uid) {
+    // Restart the pod whose failure has caused a rollback. Its container would read the restored
+    // config file by itself, but only after a growing back-off.
+    if pod.failure_reason.is_some() && cluster.rollout.failed_pods.contains(&pod.uid) {
         return Some("it returns to the last good settings".to_owned());
     }
 
@@ -237,6 +243,8 @@ fn restart_state(
         return PodRestartState::RevisionPending;
     };
 
+    // A pod restarts either for an ordinary `reason`, or because its volume is to be replaced.
+    // `replacement_verdict` is `None` unless it is, and then says whether the gate allows that.
     let reason = restart_reason(cluster, objects, observed, pod, &revision);
     let replacement_verdict = pools::replaces_volume(cluster, pod)
         .then(|| gate.check(GatedStep::ReplaceVolume(desired, pod)));
@@ -246,6 +254,7 @@ fn restart_state(
         // The volume cannot be replaced yet, but a restart with the old volume may repair the pod,
         // and the group with it.
         (Some(why), Some(Err(_))) if !pod.ready => (why, Ok(())),
+        // Otherwise the replacement takes precedence, and the restart waits until it is allowed.
         (_, Some(verdict)) => (pools::RESTART_REASON.to_owned(), verdict),
     };
 
@@ -259,6 +268,7 @@ fn restart_state(
         revision,
     };
 
+    // A forced restart skips the rules for brokers, but not those that protect the pod's volume.
     let mut verdict = gate.check(GatedStep::StopPod(desired)).and(may_replace);
     if !is_forced && desired.component == ClusterComponent::Broker {
         verdict = verdict.and_then(|()| gate.check(GatedStep::RestartBroker(desired, pod)));
@@ -270,44 +280,63 @@ fn restart_state(
     }
 }
 
-/// Returns the next restart of a pod that serves no client.
+/// Returns the next restart that repairs a pod which serves no client, or `None` if there is no
+/// such pod or it has to wait. `pods` must be in restart order.
 ///
-/// The least harmful restart comes first: a server that cannot run, then a server whose sidecar
-/// fails, then a server that is not ready.
+/// The least harmful restart comes first:
+/// 1. A server that cannot run. Restarting it interrupts nothing.
+/// 2. A server that runs while its sidecar fails, if [`may_repair`] allows it.
+/// 3. A server that has no failure but is not ready or not reachable, if [`may_repair`] allows it.
+///
+/// In the third case, the result may instead be the restart of a working broker of the same group,
+/// which has to precede the repair.
 fn next_repair<'a>(pods: &'a [ClassifiedPod<'_>]) -> Option<&'a PodRestart> {
     let first_repairable = |has_symptom: fn(&ObservedPod) -> bool| {
         pods.iter()
             .find(|entry| entry.repair().is_some() && entry.pod.is_some_and(has_symptom))
     };
 
-    if let Some(broken) = first_repairable(|pod| pod.trouble.is_some() && pod.server.is_none()) {
-        return broken.repair();
+    // Kubernetes reports a failure, and the server does not respond.
+    let cannot_run = |pod: &ObservedPod| pod.failure_reason.is_some() && pod.server.is_none();
+    if let Some(candidate) = first_repairable(cannot_run) {
+        return candidate.repair();
     }
 
-    if let Some(troubled) = first_repairable(|pod| pod.trouble.is_some())
-        && may_repair(pods, troubled)
+    // Kubernetes reports a failure although the server responds, so another container fails.
+    let has_failing_sidecar =
+        |pod: &ObservedPod| pod.failure_reason.is_some() && pod.server.is_some();
+    if let Some(candidate) = first_repairable(has_failing_sidecar)
+        && may_repair(pods, candidate)
     {
-        return troubled.repair();
+        return candidate.repair();
     }
 
-    let unready = first_repairable(|pod| pod.trouble.is_none())?;
-    if !may_repair(pods, unready) {
+    // Kubernetes reports no failure, so the server is only not ready or not reachable.
+    let has_no_failure = |pod: &ObservedPod| pod.failure_reason.is_none();
+    let candidate = first_repairable(has_no_failure)?;
+    if !may_repair(pods, candidate) {
         return None;
     }
 
-    // An elected leader restarts last, whether it is ready or not. So the pods that precede this
-    // one in its group come first.
-    let keeps_order = unready.group.is_some_and(|group| {
-        group.elected.is_some() || (group.failover.is_some() && unready.is_master)
+    // An elected master restarts last in its group, even if it is not ready. So the regular order
+    // still applies to the master of a group with failover, and to all members of a dledger group
+    // that has a leader. Any other pod is repaired at once.
+    let keeps_regular_order = candidate.group.is_some_and(|group| {
+        let has_dledger_leader = group.raft.is_some();
+        let is_failover_master = group.failover.is_some() && candidate.is_master;
+        has_dledger_leader || is_failover_master
     });
-    if !keeps_order {
-        return unready.repair();
+    if !keeps_regular_order {
+        return candidate.repair();
     }
-    pods.iter()
-        .take_while(|entry| entry.desired != unready.desired)
-        .filter(|entry| entry.desired.stateful_set == unready.desired.stateful_set)
-        .find_map(ClassifiedPod::regular_restart)
-        .or(unready.repair())
+
+    // First restart the working brokers that precede the candidate in its group.
+    let preceding_restart = pods
+        .iter()
+        .take_while(|entry| entry.desired != candidate.desired)
+        .filter(|entry| entry.desired.stateful_set == candidate.desired.stateful_set)
+        .find_map(ClassifiedPod::regular_restart);
+    preceding_restart.or(candidate.repair())
 }
 
 /// Whether an unhealthy pod whose server may still be running can restart ahead of its turn.
@@ -350,6 +379,7 @@ fn next_brokers(
             });
         }
 
+        // A healthy broker that already has the new settings is the canary for its role.
         let proves_new_settings = matches!(broker.state, PodRestartState::UpToDate)
             && broker.unhealthy.is_none()
             && broker.pod.is_some_and(|pod| !pod.ignored);
@@ -378,7 +408,8 @@ pub(super) fn plan_rolling_restart(
         .map(|desired| classify(cluster, objects, observed, &gate, &groups, desired))
         .collect();
 
-    // Deferred pods are outdated too, so the list is made before they are deferred.
+    // List the outdated pods before any is deferred, because a deferred pod is still outdated but
+    // its state no longer says so.
     let outdated: Vec<OutdatedPod> = pods.iter().filter_map(ClassifiedPod::as_outdated).collect();
     defer_ignored_pods(&mut pods);
 
@@ -387,8 +418,12 @@ pub(super) fn plan_rolling_restart(
         _ => None,
     });
     let unfinished_step = pods.iter().find_map(ClassifiedPod::unfinished_step);
+
+    // `delay` is the reason why working pods have to wait, if there is one.
     let mut delay = pods.iter().find_map(ClassifiedPod::delays_others).cloned();
 
+    // The first case that applies decides: a forced restart, a step that has to finish first, a
+    // repair, a working name server, and finally working brokers.
     let restarts = if let Some(restart) = forced_restart {
         vec![restart.clone()]
     } else if unfinished_step.is_some() {
@@ -396,7 +431,8 @@ pub(super) fn plan_rolling_restart(
     } else if let Some(repair) = next_repair(&pods) {
         vec![repair.clone()]
     } else if let Some(restart) = next_name_server(&pods) {
-        // Only the gate can still delay a name server, whatever delays the brokers.
+        // `next_name_server` has checked the pods that delay name servers. So only the gate can
+        // still delay this restart, and its verdict replaces `delay`.
         let verdict = gate.check(GatedStep::RestartNameServer(&outdated));
         delay = verdict.err().map(|blocker| blocker.why);
         if delay.is_none() {
@@ -435,6 +471,7 @@ fn classify<'a>(
         check_healthy(observed, &desired, group).err()
     };
 
+    // A master with a fixed role is treated as the master even while it is not ready.
     let role = configured_role(cluster, desired.group, desired.ordinal);
     let is_master = group.is_some_and(|group| group.master.as_ref() == Some(&desired.pod))
         || role == Some(BrokerStatusRole::Master);
@@ -453,8 +490,8 @@ fn classify<'a>(
 /// Defers the restarts of the pods that [restart last](ClassifiedPod::restarts_last), as long as
 /// another pod has to restart.
 fn defer_ignored_pods(pods: &mut [ClassifiedPod<'_>]) {
-    // A pod that waits for a quorum does not come first: a group without a spare member may need
-    // the restart of its ignored pod before any other.
+    // A pod that waits for a quorum is no reason to defer: its group may get that quorum back only
+    // through the restart of the ignored pod.
     let comes_first = |entry: &ClassifiedPod<'_>| match &entry.state {
         PodRestartState::Due(_) => !entry.restarts_last(),
         PodRestartState::Blocked(_, blocker) => {
@@ -501,11 +538,14 @@ fn explain_wait(
         })
         .partition(|blocker| blocker.risk == StepRisk::Quorum);
 
+    // A quorum at risk is reported if nothing restarts. Otherwise the order of importance is the
+    // unfinished step, the delay, and any other blocker.
     let wait = if restarts.is_empty()
         && let Some(blocker) = quorum_blockers.first()
     {
         match unfinished_step {
-            // If a pod is missing for long, the message also says how many members are left.
+            // The step may take long, for example if a pod stays missing. So add the blocker's
+            // message, which says how many members are left.
             Some(step) => (
                 WaitReason::PodsNotReady,
                 Some(format!("{step}; {}", blocker.why)),

@@ -35,7 +35,7 @@ use protocol::body::{TopicConfig, UnreadMessages};
 
 use self::lost::{LostBrokerGroupEntry, MIN_ABSENCE_SECONDS};
 use self::readers::missing_readers;
-use super::gate::{GatedStep, SafetyGate, StepBlocker, StepRisk, may_take_messages};
+use super::gate::{GatedStep, SafetyGate, StepBlocker, StepRisk, may_accept_messages};
 use super::group::ObservedBrokerGroup;
 use super::{ObservedCluster, parallel_restart, retention};
 use crate::api::{MAX_GROUPS, MAX_REPLICAS_PER_GROUP, ScaleInSpec, ScaleInStep};
@@ -176,7 +176,7 @@ pub fn required_reports(
     let changes_groups =
         leaving_group.is_some() || observed.groups().any(is_closed) || has_emptied_group;
     let restarts_in_parallel =
-        observed.rolls && parallel_restart::max_unavailable_groups(cluster) > 1;
+        observed.is_rolling && parallel_restart::max_unavailable_groups(cluster) > 1;
 
     RequiredScalingReports {
         inventory: changes_groups
@@ -211,7 +211,7 @@ pub struct ScaleInProgress {
     pub group: String,
     pub step: ScaleInStep,
     /// The unread messages of the group, if its master has reported them.
-    pub left: Option<ScaleInBlockingBacklog>,
+    pub backlog: Option<ScaleInBlockingBacklog>,
     /// What the removal waits for.
     pub waiting: Option<String>,
     /// What the user can do if the wait does not end.
@@ -225,7 +225,7 @@ pub struct ScaleInProgress {
 pub struct ScalingPlan {
     pub copies: Vec<PlannedMetadataCopy>,
     /// Order topics to set in the name servers: each lists its queues as `broker-0:4;broker-1:4`.
-    pub orders: BTreeMap<String, String>,
+    pub order_topics: BTreeMap<String, String>,
     pub scale_in: Option<ScaleInProgress>,
     /// The group whose removal the gate has allowed, and whose volumes are being released.
     pub(super) released: Option<i32>,
@@ -273,8 +273,10 @@ pub(super) fn recorded_close_reason(
     observed.group_record(&cluster.name, group)?.close_reason
 }
 
-/// Decides which groups stay for now and which of them are closed, and stores that in `cluster`. If
-/// `may_act` is false, every group stays as it is.
+/// Decides which groups stay for now and which of them are closed, and stores that in `cluster`.
+/// Returns the metadata to copy between groups, and the progress of a removal.
+///
+/// If `may_act` is false, every group stays as it is, and the plan is empty.
 pub(super) fn scale(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -312,6 +314,9 @@ pub(super) fn scale(
 }
 
 /// Returns the groups that are closed before this plan takes any step, with the reasons.
+///
+/// A running group keeps its recorded reason. A group that has yet to start is closed as `New` if
+/// it has no data, and may be closed as `Joining` if it restarts on retained volumes.
 fn closed_groups(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -329,6 +334,7 @@ fn closed_groups(
         let recorded_reason = recorded_close_reason(cluster, observed, group);
 
         let reason = if !is_desired && has_no_own_messages(cluster, observed, group) {
+            // The group was removed before it ever started. As a new group, it needs no drain.
             Some(BrokerGroupCloseReason::New)
         } else if running_groups.contains(&group) {
             // During a migration, a desired group does not wait for the topics of the others.
@@ -342,10 +348,13 @@ fn closed_groups(
             None
         } else if recorded_reason == Some(BrokerGroupCloseReason::New) || !has_retained_data(group)
         {
+            // The group starts without messages, and waits for the topics of the others.
             Some(BrokerGroupCloseReason::New)
         } else {
             // The group restarts on its retained volumes, and stays open or closed as it was. If it
-            // was leaving, it has to pass the checks for a leaving group again.
+            // was leaving, it has to pass the checks for a leaving group again. If its former state
+            // is unknown, it opens at once only if it is in the spec and no other group has run,
+            // because it cannot lack any topics then.
             let have_others_run =
                 !running_groups.is_empty() || observed.kept_claim_record().is_some();
             let must_join =
@@ -376,7 +385,7 @@ fn has_no_own_messages(
 }
 
 /// Whether a group was closed, according to its record or else to its retained claims. Returns
-/// `None` if neither says so.
+/// `None` if it has neither.
 fn was_closed(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -463,7 +472,8 @@ impl ScalingPlanner<'_> {
         Ok(inventories)
     }
 
-    /// Whether the user ignores the master of a group, or most of the brokers that elect it.
+    /// Whether the user has given up on the master of a group, by marking as ignored either its
+    /// fixed master or a majority of the brokers that elect one.
     fn is_declared_lost(&self, group: i32) -> bool {
         let is_ignored = |ordinal: i32| {
             let pod = names::broker_pod(&self.cluster.name, group, ordinal);
@@ -505,6 +515,8 @@ impl ScalingPlanner<'_> {
                     .filter(|group| closed[group] == Joining),
             );
         }
+
+        // A joining group that was removed from the spec may be a source, but is not opened.
         joining_groups.retain(|group| self.desired_groups.contains(group));
 
         for group in joining_groups {
@@ -558,7 +570,9 @@ impl ScalingPlanner<'_> {
     /// claims mark it as empty any more, so that its messages cannot be discarded without a drain.
     fn open(&mut self, group: i32) {
         let is_new = self.cluster.broker.closed.get(&group) == Some(&BrokerGroupCloseReason::New);
-        if is_new && ObservedBrokerGroup::observe(self.cluster, self.observed, group).lacks_copies {
+        if is_new
+            && ObservedBrokerGroup::observe(self.cluster, self.observed, group).lacks_in_sync_slave
+        {
             self.wait(format!(
                 "{} takes messages when it has a slave",
                 self.name(group)
@@ -593,6 +607,7 @@ impl ScalingPlanner<'_> {
         inventory: &BrokerMetadataInventory,
         sources: &[GroupInventory],
     ) -> Vec<PlannedMetadataCopy> {
+        // A name is covered if the target has it, or if an earlier copy brings it.
         let mut covered_topics: BTreeSet<&String> = inventory.topics.keys().collect();
         let mut covered_groups: BTreeSet<&String> = inventory.consumer_groups.iter().collect();
 
@@ -604,6 +619,8 @@ impl ScalingPlanner<'_> {
                 ..PlannedMetadataCopy::default()
             };
             for (name, topic) in &source.topics {
+                // Static topics, and topics whose keys must keep their queues, stay on their
+                // groups.
                 let may_spread = topic.logical_queues.is_none()
                     && !has_pinned_keys(self.cluster, &self.inventories, name);
                 if may_spread && covered_topics.insert(name) {
@@ -635,7 +652,9 @@ impl ScalingPlanner<'_> {
         missing_readers(to, inventory, masters, &[])
     }
 
-    /// Creates the topics that are listed in `rebalanceTopics` on every group.
+    /// Spreads the topics that are listed in `rebalanceTopics` over all groups of the spec. Each is
+    /// first copied to the groups that lack it, and then its queue list in the name servers is
+    /// updated.
     fn rebalance(&mut self) {
         let topics = self.cluster.broker.rebalance_topics.clone();
         if topics.is_empty() {
@@ -649,6 +668,8 @@ impl ScalingPlanner<'_> {
         for topic in topics {
             let has_topic =
                 |inventory: &BrokerMetadataInventory| inventory.topics.contains_key(&topic);
+
+            // Copy from the first master that has the topic.
             let Some((_, from, source)) =
                 masters.iter().find(|(.., inventory)| has_topic(inventory))
             else {
@@ -698,7 +719,8 @@ impl ScalingPlanner<'_> {
             })
             .collect();
 
-        // Each name server has its own list. The last one that needs a correction is used for all.
+        // Each name server has its own list. Correct the list of the last name server that needs
+        // it; the result is then set in all of them.
         let corrected_list = self
             .observed
             .pods
@@ -707,11 +729,14 @@ impl ScalingPlanner<'_> {
             .filter_map(|pod| pod.server.as_ref()?.order_topics.get(topic))
             .find_map(|list| corrected_order_conf(list, leaving, &queues));
         if let Some(list) = corrected_list {
-            self.scaling.orders.insert(topic.to_owned(), list);
+            self.scaling.order_topics.insert(topic.to_owned(), list);
         }
     }
 
     /// Takes the next step in removing a group, and reports its progress.
+    ///
+    /// A group is removed without a drain if it was never open, or if the user has declared it
+    /// lost. Any other group is closed and drained first.
     fn leave(&mut self, group: i32) {
         let is_closed = recorded_close_reason(self.cluster, self.observed, group)
             == Some(BrokerGroupCloseReason::Leaving);
@@ -722,7 +747,7 @@ impl ScalingPlanner<'_> {
             } else {
                 ScaleInStep::MovingTopics
             },
-            left: None,
+            backlog: None,
             waiting: None,
             remedy: None,
             is_refused: false,
@@ -734,8 +759,9 @@ impl ScalingPlanner<'_> {
             Err(_) if self.check(GatedStep::GiveUpGroup(group)).is_ok() => {
                 self.remove(group, is_closed, &mut progress);
             }
-            // An unused group that cannot be discarded yet just waits. If it were drained, it could
-            // open again without the topics of the other groups.
+            // The group was never open, but something else than unread messages blocks its removal.
+            // It just waits: if it were drained, it could open again without the topics of the
+            // other groups.
             Err(blocker) if blocker.risk != StepRisk::UnreadMessages => {
                 progress.waiting = Some(blocker.why);
                 progress.remedy = blocker.remedy;
@@ -746,7 +772,8 @@ impl ScalingPlanner<'_> {
     }
 
     /// Takes the next step with a leaving group that may have unread messages: moves its topics,
-    /// closes it, or waits until it is drained.
+    /// closes it, or waits until it is drained. `is_closed` says whether an earlier plan has closed
+    /// it.
     fn close_and_drain(&mut self, group: i32, is_closed: bool, progress: &mut ScaleInProgress) {
         let (from, inventory) = match self.master_of(group) {
             Ok(master) => master,
@@ -757,7 +784,8 @@ impl ScalingPlanner<'_> {
             Err(why) => return self.report_missing_master(group, why, progress),
         };
 
-        // A blocker that only the user can remove stops the removal, and reopens the group.
+        // A blocker with a remedy can be removed only by the user. It stops the removal, and
+        // reopens the group.
         let copies = metadata_to_migrate(self.cluster, &from, &inventory, &staying);
         let close_blocker = self.check(GatedStep::CloseGroup(group)).err();
         let move_blocker = self.move_blocker(group, is_closed, &copies);
@@ -774,19 +802,22 @@ impl ScalingPlanner<'_> {
             return;
         }
 
-        // First the other groups get the topics, and then the order topics stop listing this group.
+        // The group has handed over when the other groups have its metadata, so that nothing is
+        // left to copy, and when no order topic lists it any more. An open group also waits until
+        // the gate allows closing it.
         let has_handed_over = if !is_closed && let Some(blocker) = close_blocker {
             progress.waiting = Some(blocker.why);
             false
         } else if copies.is_empty() {
             self.remove_from_order_topics(&progress.group, &staying);
-            self.scaling.orders.is_empty()
+            self.scaling.order_topics.is_empty()
         } else {
             false
         };
         self.scaling.copies.extend(copies);
 
-        // A closed group stays closed, even if a topic is created on it later.
+        // Close the group once it has handed over. A closed group stays closed, even if a topic is
+        // created on it later.
         if has_handed_over || is_closed {
             self.cluster
                 .broker
@@ -794,6 +825,8 @@ impl ScalingPlanner<'_> {
                 .insert(group, BrokerGroupCloseReason::Leaving);
             progress.step = ScaleInStep::Draining;
         }
+
+        // The drain begins only when an earlier plan has closed the group.
         if is_closed {
             self.drain(group, has_handed_over, progress);
         }
@@ -862,13 +895,15 @@ impl ScalingPlanner<'_> {
     /// Reports the backlog of a closed group. Removes the group once it is drained and
     /// `has_handed_over` all its topics.
     fn drain(&mut self, group: i32, has_handed_over: bool, progress: &mut ScaleInProgress) {
-        let reader_copies = readers::uncounted(self.cluster, &self.inventories, group);
+        let reader_copies =
+            readers::missing_readers_of_group(self.cluster, &self.inventories, group);
         self.scaling.copies.extend(reader_copies);
-        progress.left = remaining_backlog(self.cluster, self.observed, group);
+        progress.backlog = remaining_backlog(self.cluster, self.observed, group);
 
         match self.check(GatedStep::RemoveGroup(group)) {
             Ok(()) if has_handed_over => self.remove(group, true, progress),
-            // Unread messages need no message here, because the status lists them in detail.
+            // Unread messages are not given as a reason to wait, because the status lists them in
+            // detail.
             Err(blocker) if blocker.risk != StepRisk::UnreadMessages => {
                 progress.waiting = Some(blocker.why);
             }
@@ -914,13 +949,17 @@ pub(super) fn remaining_backlog(
 
 /// Returns the copies that give the `staying` groups the metadata of a leaving group. `from` and
 /// `leaving` are the pod and the inventory of its master.
+///
+/// Topics and consumer groups are copied first, and the readers of the topics by a later plan. An
+/// empty result means that the staying groups have everything.
 fn metadata_to_migrate(
     cluster: &ValidatedClusterSpec,
     from: &str,
     leaving: &BrokerMetadataInventory,
     staying: &[GroupInventory],
 ) -> Vec<PlannedMetadataCopy> {
-    // Static topics are never copied.
+    // A topic moves if the staying groups have too few queues of it. Static topics are never
+    // copied.
     let topics_to_move: Vec<(&String, &TopicSummary)> = leaving
         .topics
         .iter()
@@ -929,6 +968,8 @@ fn metadata_to_migrate(
         })
         .collect();
 
+    // Each staying group gets the consumer groups that it lacks, and the moving topics of which it
+    // has fewer writable queues than the leaving group.
     let mut copies = Vec::new();
     for (_, to, inventory) in staying {
         let topics = topics_to_move.iter().filter(|(name, topic)| {
@@ -981,13 +1022,14 @@ fn needs_more_queues(
 ) -> bool {
     let queue_counts: Vec<i32> = staying
         .iter()
-        .filter(|(group, ..)| may_take_messages(cluster, *group))
+        .filter(|(group, ..)| may_accept_messages(cluster, *group))
         .filter_map(|(.., inventory)| Some(inventory.topics.get(name)?.write_queues))
         .collect();
     queue_counts.is_empty() || queue_counts.iter().sum::<i32>() < topic.write_queues
 }
 
-/// Returns the corrected queue list of an order topic, or `None` if `list` is already correct.
+/// Returns the corrected queue list of an order topic, or `None` if `list` is already correct or
+/// would become empty. A list has the form `broker-0:4;broker-1:4`.
 ///
 /// The `leaving` broker is removed from the list. The brokers in `queues` are added if no broker is
 /// leaving, or if the list would otherwise become empty.

@@ -18,33 +18,38 @@ use crate::spec_hash::fingerprint;
 use crate::validate::{PasswordRotation, SecuritySettings, ValidatedClusterSpec, ValidatedTlsSpec};
 
 impl PasswordRotation {
-    /// Returns the next step towards the password with the number `desired`. First all brokers
-    /// learn both passwords, then they sign with the new one, and then they forget the old one.
+    /// Returns the next step towards the password generation `desired`. First all brokers accept
+    /// both passwords, then they sign with the new one, and then they forget the old one.
     fn step_towards(desired: i32, pods: &[&ObservedPod]) -> Self {
-        let rotations = || pods.iter().filter_map(|pod| pod.signs);
-        let numbers_in_use: BTreeSet<i32> = rotations().map(|signs| signs.with).collect();
-        let other_numbers: Vec<i32> = numbers_in_use
+        let rotations = || pods.iter().filter_map(|pod| pod.password_rotation);
+        let signing_generations: BTreeSet<i32> =
+            rotations().map(|rotation| rotation.signs_with).collect();
+        let old_generations: Vec<i32> = signing_generations
             .into_iter()
-            .filter(|number| *number != desired)
+            .filter(|generation| *generation != desired)
             .collect();
-        let is_known_everywhere =
-            rotations().all(|signs| signs.with == desired || signs.knows == Some(desired));
+        let is_accepted_everywhere = rotations().all(|rotation| {
+            rotation.signs_with == desired || rotation.also_accepts == Some(desired)
+        });
 
-        match other_numbers[..] {
+        match old_generations[..] {
+            // All brokers sign with the desired password, so they can forget the old one.
             [] => Self::only(desired),
-            [old] if is_known_everywhere => Self {
-                with: desired,
-                knows: Some(old),
+            // All brokers accept the desired password, so they can sign with it.
+            [old] if is_accepted_everywhere => Self {
+                signs_with: desired,
+                also_accepts: Some(old),
             },
+            // Some brokers have yet to learn the desired password.
             [old] => Self {
-                with: old,
-                knows: Some(desired),
+                signs_with: old,
+                also_accepts: Some(desired),
             },
-            // An earlier rotation was interrupted. All brokers know both of its passwords, so it is
-            // finished first.
+            // An earlier rotation was interrupted. All brokers accept both of its passwords, so
+            // that rotation is finished first.
             [old, newer, ..] => Self {
-                with: newer,
-                knows: Some(old),
+                signs_with: newer,
+                also_accepts: Some(old),
             },
         }
     }
@@ -53,7 +58,7 @@ impl PasswordRotation {
 impl ValidatedTlsSpec {
     /// Whether the server accepts peers with the certificate of this Secret.
     fn accepts(&self, secret: &str) -> bool {
-        !self.checks || self.secret == secret || self.extra_ca.as_deref() == Some(secret)
+        !self.verifies_peers || self.secret == secret || self.extra_ca.as_deref() == Some(secret)
     }
 
     /// Returns the intermediate step between no TLS and TLS: the server has its certificate, but
@@ -62,51 +67,53 @@ impl ValidatedTlsSpec {
         Self {
             secret: self.secret.clone(),
             extra_ca: None,
-            checks: false,
+            verifies_peers: false,
             mode: SecurityEnforcementMode::Permissive,
         }
     }
 
-    /// Returns the next step towards the `desired` TLS settings. Once the servers verify their
-    /// peers, they stop doing so only for a spec without TLS.
+    /// Returns the TLS settings for the next step from those of the running `pods` towards
+    /// `desired`. For both `desired` and the result, `None` means no TLS.
+    ///
+    /// Once the servers verify their peers, they stop doing so only for a spec without TLS.
     fn step_towards(
         desired: Option<&Self>,
         pods: &[&ObservedPod],
         gate: &SafetyGate<'_>,
     ) -> Option<Self> {
         let running_settings: Vec<&Self> = pods.iter().filter_map(|pod| pod.tls.as_ref()).collect();
-        let verifying_settings = running_settings.iter().find(|tls| tls.checks);
+        let verifying_settings = running_settings.iter().find(|tls| tls.verifies_peers);
 
-        // TLS is turned off only after all servers have stopped verifying their peers.
+        // To turn TLS off, the servers first stop verifying their peers. When no server verifies
+        // any more, this returns `None`.
         let Some(desired) = desired else {
             return verifying_settings.map(|tls| tls.unchecked());
         };
 
-        // While some servers have no certificate or another one, none verifies its peers, unless
-        // that would weaken the protection.
         let other_secrets: BTreeSet<&String> = running_settings
             .iter()
             .map(|tls| &tls.secret)
             .filter(|secret| **secret != desired.secret)
             .collect();
+        let some_lack_tls = running_settings.len() < pods.len();
+        let some_lack_desired_certificate = some_lack_tls || !other_secrets.is_empty();
+
+        // The simple way is to hand out the desired certificate while no server verifies its peers.
+        // The gate forbids that step if it would weaken the protection.
         let unchecked = desired.unchecked();
-        if (running_settings.len() < pods.len() || !other_secrets.is_empty())
-            && gate.check(GatedStep::ChangeTls(&unchecked)).is_ok()
-        {
+        if some_lack_desired_certificate && gate.check(GatedStep::ChangeTls(&unchecked)).is_ok() {
             return Some(unchecked);
         }
 
-        // First all servers trust both authorities, then they present the new certificate, then
-        // they drop the old authority.
+        // Otherwise the servers verify their peers throughout. First they all trust both
+        // authorities, then they present the desired certificate, and then they drop the old
+        // authority.
+        let all_accept_desired = running_settings
+            .iter()
+            .all(|tls| tls.accepts(&desired.secret));
         let (secret, extra_ca) = match Vec::from_iter(other_secrets)[..] {
             [] => (&desired.secret, None),
-            [old]
-                if running_settings
-                    .iter()
-                    .all(|tls| tls.accepts(&desired.secret)) =>
-            {
-                (&desired.secret, Some(old))
-            }
+            [old] if all_accept_desired => (&desired.secret, Some(old)),
             [old] => (old, Some(&desired.secret)),
             // An earlier change was interrupted, so the servers first agree on one of its two
             // Secrets.
@@ -132,7 +139,8 @@ pub fn effective_security(
     let name_servers = observed.records.get(&names::name_server(&cluster.name));
     let applied_pod = name_servers.and_then(|record| record.applied.template.spec.as_ref());
     let tls = match applied_pod {
-        // While the new Secret is unusable, TLS stays as it is, and all other changes continue.
+        // While the new Secret is unusable, keep the TLS settings that were last applied. All other
+        // changes continue.
         Some(applied_pod) if observed.unusable_tls_secret.is_some() => tls_of(applied_pod),
         _ => {
             let gate = SafetyGate::new(cluster, observed);
@@ -144,18 +152,21 @@ pub fn effective_security(
     // their credentials, even if the spec has turned authentication off.
     let is_enforced = pods.iter().any(|pod| pod.enforces_users);
     let transitional_mode = is_enforced.then_some(SecurityEnforcementMode::Permissive);
-    let running_rotation = pods.iter().find_map(|pod| pod.signs);
-    let signs = if desired.authentication.is_some() {
-        PasswordRotation::step_towards(desired.signs.with, &pods)
+
+    // The brokers' password moves towards the generation in the spec. If the spec has turned
+    // authentication off but a broker still enforces it, they settle on a generation in use.
+    let running_rotation = pods.iter().find_map(|pod| pod.password_rotation);
+    let password_rotation = if desired.authentication.is_some() {
+        PasswordRotation::step_towards(desired.password_rotation.signs_with, &pods)
     } else if is_enforced && let Some(rotation) = running_rotation {
-        PasswordRotation::step_towards(rotation.with, &pods)
+        PasswordRotation::step_towards(rotation.signs_with, &pods)
     } else {
-        desired.signs
+        desired.password_rotation
     };
 
     SecuritySettings {
         authentication: desired.authentication.or(transitional_mode),
-        signs,
+        password_rotation,
         tls,
         ..desired.clone()
     }
@@ -171,15 +182,15 @@ pub(crate) fn apply_effective_security(
         return;
     }
 
-    // Each step is part of a change that the user has requested, so it needs a fingerprint of its
-    // own. Otherwise it would look like an update of the operator, and would wait for the cluster's
-    // turn.
+    // Each step is part of a change that the user has requested, so mix the step into the spec
+    // hashes. Otherwise it would look like an update of the operator, and would wait for the
+    // cluster's turn. The name servers' hash covers only the TLS settings.
     let step = effective.fingerprint_fields();
-    let asked = &mut cluster.asked;
+    let hashes = &mut cluster.pod_spec_hashes;
     if effective.tls != cluster.security.tls {
-        asked.name_server = fingerprint(&json!({"spec": asked.name_server, "tls": step["tls"]}));
+        hashes.name_server = fingerprint(&json!({"spec": hashes.name_server, "tls": step["tls"]}));
     }
-    asked.broker = fingerprint(&json!({"spec": asked.broker, "step": step}));
+    hashes.broker = fingerprint(&json!({"spec": hashes.broker, "step": step}));
     cluster.security = effective;
 }
 
@@ -200,7 +211,7 @@ mod tests {
 
     fn text(tls: Option<ValidatedTlsSpec>) -> String {
         tls.map_or("none".to_owned(), |tls| {
-            format!("{} {} {:?}", tls.secret, tls.checks, tls.mode)
+            format!("{} {} {:?}", tls.secret, tls.verifies_peers, tls.mode)
         })
     }
 
@@ -280,7 +291,7 @@ mod tests {
                 .map(|pod| pod.tls.as_ref().unwrap())
                 .collect();
             for tls in &all {
-                assert!(tls.checks && tls.enforces(), "{tls:?}");
+                assert!(tls.verifies_peers && tls.enforces(), "{tls:?}");
                 assert!(all.iter().all(|peer| tls.accepts(&peer.secret)), "{all:?}");
             }
         }
@@ -325,7 +336,10 @@ mod tests {
         for expected in [Some(SecurityEnforcementMode::Permissive), None, None] {
             let next = plan(&plain, &observed).cluster;
             assert_eq!(next.security.authentication, expected);
-            assert_eq!(next.asked.name_server, plain.asked.name_server);
+            assert_eq!(
+                next.pod_spec_hashes.name_server,
+                plain.pod_spec_hashes.name_server
+            );
             observed = healthy(&next);
         }
     }
@@ -342,8 +356,8 @@ mod tests {
         let mut steps = |wanted: i32| {
             let next = plan(&with(wanted), &observed).cluster;
             observed = healthy(&next);
-            let signs = next.security.signs;
-            (signs.with, signs.knows)
+            let signs = next.security.password_rotation;
+            (signs.signs_with, signs.also_accepts)
         };
         assert_eq!(steps(1), (1, None));
         assert_eq!(steps(2), (1, Some(2)));
@@ -358,9 +372,9 @@ mod tests {
 
         // A change that was interrupted in the middle is finished first.
         let signs = |with, knows| ObservedPod {
-            signs: Some(PasswordRotation {
-                with,
-                knows: Some(knows),
+            password_rotation: Some(PasswordRotation {
+                signs_with: with,
+                also_accepts: Some(knows),
             }),
             ..ObservedPod::default()
         };
@@ -368,15 +382,15 @@ mod tests {
         assert_eq!(
             PasswordRotation::step_towards(3, &halfway.each_ref()),
             PasswordRotation {
-                with: 2,
-                knows: Some(1)
+                signs_with: 2,
+                also_accepts: Some(1)
             }
         );
         assert_eq!(
             PasswordRotation::step_towards(1, &halfway.each_ref()),
             PasswordRotation {
-                with: 1,
-                knows: Some(2)
+                signs_with: 1,
+                also_accepts: Some(2)
             }
         );
     }
@@ -397,7 +411,10 @@ mod tests {
         apply_effective_security(&mut next, &healthy(&secured("old", 1)));
 
         assert_eq!(
-            [next.asked.name_server, next.asked.broker],
+            [
+                next.pod_spec_hashes.name_server,
+                next.pod_spec_hashes.broker
+            ],
             ["44c5b9a20280d21c", "1dfcab82bd324314"]
         );
     }

@@ -31,6 +31,7 @@ pub fn required_send_checks<'a>(
         return Vec::new();
     }
 
+    // Pods that are being scaled away need no check.
     let is_removed = |(group, pod): (i32, &ObservedPod)| {
         !cluster.broker.desired_groups.contains(&group)
             || names::ordinal_of(&pod.name) >= Some(cluster.broker.replicas_per_group)
@@ -41,6 +42,8 @@ pub fn required_send_checks<'a>(
         return Vec::new();
     }
 
+    // The record of passed groups is cleared when a rolling restart ends. So it also covers the end
+    // of the restart, when no pod is outdated any more.
     let has_passed_groups = observed
         .records
         .get(&names::name_server(&cluster.name))
@@ -51,6 +54,7 @@ pub fn required_send_checks<'a>(
         return Vec::new();
     }
 
+    // A broker that is fenced or read-only would reject the test message.
     let is_writable = |pod: &ObservedPod| {
         pod.server
             .as_ref()
@@ -112,7 +116,7 @@ pub(super) fn failures(
         let error = result.as_ref().err()?;
         let failure = SendCheckFailure {
             why: format!("{} no longer passes the send check: {error}", pod.name),
-            has_other_spec: *passed_spec_hash != cluster.asked.broker,
+            has_other_spec: *passed_spec_hash != cluster.pod_spec_hashes.broker,
         };
         Some((group, failure))
     };

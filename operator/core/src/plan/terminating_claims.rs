@@ -16,9 +16,12 @@ const RESERVE_VOLUME: &str =
     r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain","claimRef":{"uid":null}}}"#;
 
 /// Postpones hibernation and the removal of name servers while stopping a pod would delete its
-/// claim. Returns a status message if something is postponed.
+/// claim. Hibernation also waits while a group moves to another storage class.
 ///
-/// This must not depend on the servers' reports, because it decides which servers are queried.
+/// A change is postponed by undoing it in `cluster`. Returns a status message in that case.
+///
+/// This function must not depend on the servers' reports, because its result decides which servers
+/// are queried.
 pub fn postpone_stops(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -34,7 +37,8 @@ pub fn postpone_stops(
             .chain([name_servers.clone()])
             .find_map(|set| stop_blocker(&set))
             .or_else(|| {
-                // The group's pods would wake up on nodes that may not reach their volumes.
+                // If a group hibernated in the middle of its move, its pods would wake up on nodes
+                // that may not reach their volumes.
                 let group = super::pools::moving_group(cluster, observed)?;
                 let name = cluster.broker.name(group);
                 Some(format!("{name} is moving to another storage class"))
@@ -42,6 +46,8 @@ pub fn postpone_stops(
     } else {
         None
     };
+
+    // If the name servers are to be scaled in but may not stop: their current number, and why.
     let blocked_scale_in = observed
         .running_size(&name_servers)
         .filter(|size| *size > cluster.name_server.replicas)
@@ -60,8 +66,11 @@ pub fn postpone_stops(
             .map(|(_, why)| format!("the removal of name servers is postponed: {why}")))
 }
 
-/// Adds a PodDisruptionBudget for each pod that the operator may not stop, so that a node drain
-/// cannot stop it either. Returns refusals that tell the user how to proceed.
+/// Handles the pods whose claims are being deleted.
+///
+/// Adds a PodDisruptionBudget for each such pod that the operator may not stop, so that a node
+/// drain cannot stop it either. Returns a refusal that tells the user how to proceed for each such
+/// pod, unless the operator is going to restart the pod anyway.
 pub(super) fn protect(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -70,7 +79,7 @@ pub(super) fn protect(
 ) -> Vec<RejectedSpecChange> {
     let gate = SafetyGate::new(cluster, observed);
     let mut pods = desired_pods(cluster);
-    // Brokers come first, because a long status message is truncated.
+    // Put the refusals for brokers first, because a long status message is truncated.
     pods.reverse();
 
     let mut refusals = Vec::new();
@@ -82,11 +91,13 @@ pub(super) fn protect(
 
         let problem = match gate.check(GatedStep::StopPod(&desired)) {
             Err(blocker) => {
-                let budget = disruption_budget::of_pod(cluster, name, desired.component);
+                let budget = disruption_budget::single_pod_budget(cluster, name, desired.component);
                 objects.pod_disruption_budgets.push(budget);
                 blocker.why
             }
+            // Stopping the pod is safe, and the operator is going to restart it anyway.
             Ok(()) if pod.rebuild || outdated.iter().any(|old| old.pod == *name) => continue,
+            // Stopping the pod is safe, but nothing will do so unless the user does.
             Ok(()) => format!(
                 "the claim {CLAIM}-{name} is being deleted, and other brokers have its messages"
             ),

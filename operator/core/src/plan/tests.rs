@@ -153,7 +153,7 @@ fn a_broken_pod_restarts_first_and_a_bad_image_stops_at_one_pod() {
     let first = pod(&mut observed, "demo-namesrv-1");
     first.revision = Some("r2".to_owned());
     first.ready = false;
-    first.trouble = Some("ImagePullBackOff".to_owned());
+    first.failure_reason = Some("ImagePullBackOff".to_owned());
     first.server = None;
     let stopped = plan(&cluster, &observed);
     assert_eq!(restart(&stopped), None);
@@ -195,7 +195,7 @@ fn unready_brokers_keep_running_while_the_new_name_server_does_not() {
             }
             let name_server = pod(&mut observed, "demo-namesrv-0");
             name_server.revision = Some("r2".to_owned());
-            name_server.trouble = trouble.map(str::to_owned);
+            name_server.failure_reason = trouble.map(str::to_owned);
             name_server.server = None;
             assert_eq!(
                 restart(&plan(&cluster, &observed)),
@@ -220,7 +220,7 @@ fn a_bad_image_stops_at_one_of_the_brokers_whose_sidecars_fail() {
     for name in ["demo-broker-0-0", "demo-broker-1-0"] {
         let broker = pod(&mut observed, name);
         broker.ready = false;
-        broker.trouble = Some("CrashLoopBackOff".to_owned());
+        broker.failure_reason = Some("CrashLoopBackOff".to_owned());
     }
     assert_eq!(restart(&plan(&cluster, &observed)), Some("demo-broker-0-0"));
     let first = pod(&mut observed, "demo-broker-0-0");
@@ -243,11 +243,11 @@ fn a_change_that_repairs_failing_sidecars_reaches_all_brokers() {
             .iter_mut()
             .filter(|p| p.name.contains("broker"))
         {
-            (pod.ready, pod.trouble) = (false, Some("CrashLoopBackOff".to_owned()));
+            (pod.ready, pod.failure_reason) = (false, Some("CrashLoopBackOff".to_owned()));
         }
         while let Some(restart) = plan(&cluster, &observed).restarts().first().cloned() {
             let pod = pod(&mut observed, &restart.pod);
-            (pod.ready, pod.trouble, pod.revision) = (true, None, Some("r2".to_owned()));
+            (pod.ready, pod.failure_reason, pod.revision) = (true, None, Some("r2".to_owned()));
         }
         assert!(plan(&cluster, &observed).is_converged(), "{mode}");
     }
@@ -306,7 +306,7 @@ fn volumes_keep_the_size_they_have() {
     );
 
     let sizes: Vec<_> = grows
-        .grow
+        .volume_expansions
         .iter()
         .map(|g| (g.stateful_set.as_str(), g.from.as_str(), g.to.as_str()))
         .collect();

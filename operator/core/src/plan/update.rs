@@ -21,24 +21,33 @@ use crate::validate::ValidatedClusterSpec;
 
 /// A fingerprint of the settings that a pending update would give the pods.
 ///
-/// Spec changes that restart no pod, such as adding slaves to a master, do not change it. It covers
-/// the user's overrides, because setting a field to the new version's default is a change for the
-/// old version.
+/// Spec changes that restart no pod, such as adding slaves to a master, leave the fingerprint
+/// unchanged. The user's overrides are part of the fingerprint: setting a field to the new
+/// version's default does not alter `built`, but is a change for pods of the old version.
 pub(super) fn fingerprint(cluster: &ValidatedClusterSpec, built: &AppliedPodSettings) -> String {
     // Types of k8s-openapi always serialize.
     let template = serde_json::to_string(&built.template).unwrap_or_default();
     let first_file = built.config_hashes.first().map_or("", String::as_str);
-    config_hash(format!("{template} {first_file} {}", cluster.asked.overrides).as_bytes())
+    config_hash(
+        format!(
+            "{template} {first_file} {}",
+            cluster.pod_spec_hashes.overrides
+        )
+        .as_bytes(),
+    )
 }
 
-/// Builds all objects as they should be now, and returns them with the update that is held back,
-/// if there is one.
+/// Builds all objects as they should be now, and returns them with the operator update that is held
+/// back, if there is one.
+///
+/// Until it is the cluster's turn, a StatefulSet that the update would change keeps its old pod
+/// template and configuration files.
 pub(super) fn build_effective(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> (DesiredKubeObjects, Option<PendingUpgrade>) {
     let mut objects = build(cluster);
-    if observed.takes_update {
+    if observed.may_apply_update {
         return (objects, None);
     }
 
@@ -53,6 +62,7 @@ pub(super) fn build_effective(
             continue;
         };
 
+        // If this operator builds what the pods already have, there is nothing to hold back.
         let built_files = config_map.data.get_or_insert_default();
         let files = pinned_files(built_files, &pinned, observed.config_files.get(&name));
         let hashes = config_hashes(Some(&files));
@@ -63,9 +73,12 @@ pub(super) fn build_effective(
             continue;
         }
 
-        // A spec change that restarts the pods anyway brings the update along.
+        // A spec change that restarts the pods anyway brings the update along. The spec change
+        // restarts no pod if it leads to the same settings as the update that is already pending.
         let pending_update = Some(fingerprint(cluster, new));
-        if !new.has_same_spec(old) && pinned.pending_update != pending_update {
+        let has_spec_changed = !new.has_same_spec(old);
+        let is_same_update = pinned.pending_update == pending_update;
+        if has_spec_changed && !is_same_update {
             continue;
         }
 
@@ -83,15 +96,18 @@ pub(super) fn build_effective(
         update.get_or_insert_with(|| PendingUpgrade {
             from: Some(old.operator_version.clone()),
             to: cluster.operator_version.clone(),
-            waits: None,
+            blocker: None,
         });
     }
 
     (objects, update)
 }
 
-/// The record with the settings that a StatefulSet keeps while its update is held back. Returns
-/// `None` for a new StatefulSet that inherits no version.
+/// The record with the settings that a StatefulSet keeps while its update is held back. Normally
+/// that is its live record. After a revert or a partial change, and for a new StatefulSet, it has
+/// the `built` settings with the images of an older version.
+///
+/// Returns `None` for a new StatefulSet that inherits no version.
 fn pinned_record<'a>(
     cluster: &ValidatedClusterSpec,
     observed: &'a ObservedCluster,
@@ -107,7 +123,8 @@ fn pinned_record<'a>(
         return Some(Cow::Owned(with_images_of(&version)));
     };
 
-    // Only the pool or a stage has changed, which does not reach all groups at once.
+    // A partial change alters only the pool or a stage, so it does not reach all groups at once. It
+    // gets no new images, so that all groups keep the same version.
     let is_partial_change =
         live.applied.spec_hash == built.spec_hash && !live.applied.has_same_spec(built);
     Some(
@@ -134,24 +151,29 @@ fn reverted_version<'a>(
     let last_good = rollout.last_good_version.as_ref()?;
     let live = observed.records.get(stateful_set)?;
 
-    // The record lags by one reconcile, so the running servers are checked, too.
+    // `has_run_other_image` in the record lags by one reconcile, so also check the images of this
+    // component's running servers.
     let runs_other_image = || {
         let mut servers = observed.pods.iter().filter(|pod| pod.server.is_some());
         live.applied.image() != last_good.image.as_deref()
             && servers.any(|pod| {
-                names::group_of(&pod.name).is_some() == is_broker && pod.image != last_good.image
+                let is_same_component = names::group_of(&pod.name).is_some() == is_broker;
+                is_same_component && pod.image != last_good.image
             })
     };
 
-    let is_reverted = built.spec_hash == last_good.spec_hash
-        && built.spec_hash != live.applied.spec_hash
-        // With this pending update, the pods never got the change that is reverted.
-        && live.pending_update != Some(fingerprint(cluster, built));
+    let is_back_at_last_good =
+        built.spec_hash == last_good.spec_hash && built.spec_hash != live.applied.spec_hash;
+    // If `built` is the update that is already pending, the pods never got the change that the user
+    // has taken back, so there is nothing to revert.
+    let is_reverted =
+        is_back_at_last_good && live.pending_update != Some(fingerprint(cluster, built));
     (is_reverted && !rollout.has_run_other_image && !runs_other_image()).then_some(last_good)
 }
 
-/// Gives the console the brokers' tools image, or else the tools image of the name servers'
-/// version. Either may be an older image, while an update or an image check is pending.
+/// Sets the console's image to the tools image that the brokers use for backups. If no broker has
+/// tool containers, it is the tools image in the name servers' record. Either may be an older
+/// image, while an update or an image check is pending.
 pub(super) fn pin_console(cluster: &ValidatedClusterSpec, objects: &mut DesiredKubeObjects) {
     let with_tools = objects
         .records
@@ -198,8 +220,8 @@ fn pinned_files(
     new.iter().map(pinned).collect()
 }
 
-/// The operator version whose pod settings the cluster has. It is the older version as long as any
-/// pod still has that version's settings.
+/// The operator version whose pod settings the cluster has. As long as any StatefulSet keeps the
+/// settings of another version, that version is returned. `None` means that it is unknown.
 pub fn settings_version(plan: &super::ReconcilePlan) -> Option<String> {
     let current = &plan.cluster.operator_version;
     let mut versions = plan

@@ -41,11 +41,16 @@ impl CaRenewalStep {
         let overlap = spec.overlap.unwrap_or(DEFAULT_OVERLAP);
         let overlap_ends = number(STEP_TIME).unwrap_or(0) + overlap.as_secs();
 
-        if !value(authority, NEXT_CERTIFICATE).is_empty() {
+        let has_next_ca = !value(authority, NEXT_CERTIFICATE).is_empty();
+        let has_previous_ca = !value(authority, PREVIOUS_CERTIFICATE).is_empty();
+        let is_renewal_requested = i64::from(spec.generation) > number(GENERATION).unwrap_or(1);
+
+        if has_next_ca {
             (Self::SignWithNew, overlap_ends.min(expires))
-        } else if !value(authority, PREVIOUS_CERTIFICATE).is_empty() {
+        } else if has_previous_ca {
             (Self::DropOld, overlap_ends)
-        } else if i64::from(spec.generation) > number(GENERATION).unwrap_or(1) {
+        } else if is_renewal_requested {
+            // A time of 0 makes the step due at once.
             (Self::TrustNew, 0)
         } else {
             (Self::TrustNew, expires - RENEW_BEFORE_SECONDS)
@@ -98,8 +103,8 @@ impl CaRenewalStep {
     }
 }
 
-/// The content of the Secret of a new CA. It satisfies all renewals that have been requested so
-/// far.
+/// The content of the Secret of a new CA. It records the spec's renewal generation, so the renewals
+/// that were requested so far count as done.
 ///
 /// # Errors
 ///
@@ -119,6 +124,9 @@ pub fn adopt(authority: &SecretData, servers: &SecretData, now: i64) -> Option<S
     if trusted.is_empty() || trusted.contains(value(authority, CERTIFICATE)) {
         return None;
     }
+
+    // The CA that the servers trust becomes the signing CA, although its key is lost. The CA in the
+    // Secret becomes the next one.
     let lost_ca = [
         (CERTIFICATE, trusted),
         (PRIVATE_KEY, ""),

@@ -1,5 +1,5 @@
-//! The condition `Available`: a client finds a name server, and through it a master that takes its
-//! messages and delivers them.
+//! The condition `Available`: a client finds a name server, and through it a master that accepts
+//! its messages and delivers them.
 
 use protocol::health::ReplicaCounts;
 
@@ -14,6 +14,8 @@ use crate::plan::{
 /// Reason of `Available` and `Ready`.
 pub(super) const NO_WRITABLE_BROKER: &str = "NoWritableBroker";
 
+/// The condition `Available`. It is true if a name server is ready and at least one broker group
+/// accepts messages. The message names the groups that accept none.
 pub(super) fn available_condition(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
@@ -27,7 +29,7 @@ pub(super) fn available_condition(
     let has_name_server = desired.iter().any(|pod| {
         pod.component == ClusterComponent::NameServer
             && check_healthy(observed, pod, None).is_ok()
-            && !is_restarted(plan, &pod.pod)
+            && !is_restarting(plan, &pod.pod)
     });
     if !has_name_server {
         return ConditionUpdate::new(AVAILABLE, false, "NoNameServer", "no name server is ready");
@@ -51,7 +53,7 @@ pub(super) fn available_condition(
     }
 }
 
-/// Says that a group takes no messages; `None` if it takes them.
+/// Says that a group accepts no messages; `None` if it accepts them.
 fn closed_group_message(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
@@ -66,20 +68,24 @@ fn closed_group_message(
             "{name} takes no messages: it needs {required} replicas in sync and has {in_sync}"
         ));
     }
-    (!serves(plan, observed, group)).then(|| format!("{name} takes no messages"))
+    (!has_writable_master(plan, observed, group)).then(|| format!("{name} takes no messages"))
 }
 
-/// Whether this reconcile restarts the pod. The observation is older, and may still show it as
-/// ready.
-fn is_restarted(plan: &ReconcilePlan, pod: &str) -> bool {
+/// Whether this reconcile restarts the pod. The pod was observed before the restart, so it may
+/// still appear to be ready.
+fn is_restarting(plan: &ReconcilePlan, pod: &str) -> bool {
     plan.restarts().iter().any(|restart| restart.pod == pod)
 }
 
 /// Whether the group has a master that clients can find and send to.
 ///
-/// Unlike [`ObservedBrokerGroup::takes_messages`], this does not require that a name server which
+/// Unlike [`ObservedBrokerGroup::accepts_messages`], this does not require that a name server which
 /// has just started already knows the master.
-fn serves(plan: &ReconcilePlan, observed: &ObservedCluster, group: &ObservedBrokerGroup) -> bool {
+fn has_writable_master(
+    plan: &ReconcilePlan,
+    observed: &ObservedCluster,
+    group: &ObservedBrokerGroup,
+) -> bool {
     let master = master_pod(observed, group);
     let Some((pod, server)) = master.and_then(|pod| Some((pod, pod.server.as_ref()?))) else {
         return false;
@@ -87,14 +93,15 @@ fn serves(plan: &ReconcilePlan, observed: &ObservedCluster, group: &ObservedBrok
 
     let address = observed.broker_ips.get(&pod.name);
     let is_in_routes = server.registered || address.is_some_and(|ip| server.group_ips.contains(ip));
-    // An elected master hands over before it stops.
+    // A master with a fixed role stops serving when its pod stops. An elected master hands over
+    // first, so its group keeps serving.
     let is_stopping = !plan.cluster.elects_master(group.group)
-        && (pod.terminating || is_restarted(plan, &pod.name));
+        && (pod.terminating || is_restarting(plan, &pod.name));
 
     pod.ready
         && is_in_routes
         && !is_stopping
-        && !group.lacks_copies
+        && !group.lacks_in_sync_slave
         && allows_writes(server.values.get(PERMISSION))
 }
 
@@ -109,7 +116,8 @@ fn master_pod<'a>(
     observed.pod(&master.pod)
 }
 
-/// The replica counts of a group, if its master has fewer replicas in sync than a send needs.
+/// The replica counts of a group, if its master has fewer replicas in sync than a send needs. Each
+/// kind of replication has its own counts: dledger, fixed roles, and failover.
 fn too_few_replicas(
     observed: &ObservedCluster,
     group: &ObservedBrokerGroup,
@@ -121,14 +129,16 @@ fn too_few_replicas(
         in_sync,
     };
 
-    // In a dledger group, a leader that has lost its majority needs a moment to notice.
+    // In a dledger group, a send needs a majority of the voters. They are counted here, because a
+    // leader that has lost its majority needs a moment to notice.
     let raft_counts = group
-        .elected
+        .raft
         .as_ref()
         .map(|raft| ReplicaCounts::of_raft(raft.voters.len(), raft.active.len()));
 
-    // With fixed roles, the running role decides: after a change of the mode, a master keeps its
-    // role until it restarts.
+    // With fixed roles, a synchronous master needs two copies: its own and one slave's. Use the
+    // role that the master runs with, because after a change of the mode it keeps its old role
+    // until it restarts.
     let is_synchronous = server
         .values
         .get("brokerRole")
@@ -140,8 +150,8 @@ fn too_few_replicas(
         _ => None,
     };
 
-    // With failover, the members that are up are counted, because the in-sync set shrinks only some
-    // seconds after a member is lost.
+    // With failover, a send needs `minInSyncReplicas` copies. Count the members that are up,
+    // because the in-sync set shrinks only some seconds after a member is lost.
     let is_up = |broker: &&ObservedReplica| {
         broker.in_sync == Some(true) || observed.pod(&broker.pod).is_some_and(|pod| pod.ready)
     };

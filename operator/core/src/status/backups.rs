@@ -44,7 +44,7 @@ fn was_restored(cluster: &ValidatedClusterSpec, previous: Option<&RocketClusterS
 
 /// Whether the cluster has started from its backup, which is the case once the first broker of each
 /// group has been ready. That broker has the restored data, and the others copy it.
-pub(super) fn has_begun(
+pub(super) fn has_started_from_backup(
     cluster: &ValidatedClusterSpec,
     brokers: &[BrokerStatus],
     previous: Option<&RocketClusterStatus>,
@@ -61,16 +61,18 @@ pub(super) fn has_begun(
 }
 
 /// When a broker was last restored from a backup, as the backup sidecars report it. A cluster with
-/// `bootstrap.restore` may have no sidecars, so there it is the time at which the cluster started.
+/// `bootstrap.restore` may have no sidecars, so the time at which it first started from the backup
+/// is used too.
 pub(super) fn restored_at(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
-    has_begun: bool,
+    has_started_from_backup: bool,
     previous: Option<&RocketClusterStatus>,
     now: &Time,
 ) -> Option<Time> {
-    let begins_now =
-        has_begun && !cluster.broker.restores_when_empty() && !was_restored(cluster, previous);
+    let begins_now = has_started_from_backup
+        && !cluster.broker.restores_when_empty()
+        && !was_restored(cluster, previous);
     reports(observed)
         .filter_map(|(_, report)| time_of(report.restored_at?))
         .chain(previous.and_then(|status| status.restored_at.clone()))
@@ -78,7 +80,8 @@ pub(super) fn restored_at(
         .max()
 }
 
-/// The warning that a restore has brought back the users of an earlier time.
+/// The warning that a restore may have revived revoked users and passwords. Returns `None` if the
+/// cluster has no authentication, or was not restored in the last [`WARNING_DAYS`].
 pub(super) fn revived_credentials(
     cluster: &ValidatedClusterSpec,
     restored_at: Option<&Time>,
@@ -93,8 +96,11 @@ pub(super) fn revived_credentials(
     })
 }
 
-/// The summary of each broker's last restore drill. The previous summary is kept while no sidecar
-/// reports a drill.
+/// The value of `status.restoreDrill`, which sums up the last restore drill of each broker: the
+/// oldest time, the longest duration, and all failures.
+///
+/// The previous summary is kept while no sidecar reports a drill. Returns `None` if the spec has no
+/// drills.
 pub(super) fn restore_drill(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -104,7 +110,7 @@ pub(super) fn restore_drill(
 
     let drills =
         || reports(observed).filter_map(|(pod, report)| Some((pod, report.drill.as_ref()?)));
-    let Some(oldest) = drills().map(|(_, drill)| drill.time).min() else {
+    let Some(oldest_time) = drills().map(|(_, drill)| drill.time).min() else {
         return previous?.restore_drill.clone();
     };
 
@@ -119,7 +125,7 @@ pub(super) fn restore_drill(
 
     Some(RestoreDrillStatus {
         succeeded: failures.is_empty(),
-        time: time_of(oldest)?,
+        time: time_of(oldest_time)?,
         duration_seconds: drills()
             .map(|(_, drill)| (drill.duration_ms + 999) / 1_000)
             .max()?,

@@ -1,5 +1,5 @@
-//! Chooses the rows that stay when a list of the status would exceed its bound. The choice depends
-//! on nothing that changes in a healthy cluster.
+//! Chooses the rows that stay when a list of the status would exceed its bound. In a healthy
+//! cluster, the choice is the same in every reconcile.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -24,6 +24,8 @@ pub(super) fn truncate_brokers(status: &mut RocketClusterStatus) {
 
     let rows = status.brokers.chunk_by(|a, b| a.name == b.name);
     let mut groups = Vec::from_iter(status.broker_groups.iter_mut().zip(rows));
+
+    // `false` sorts first, so the most important groups come first.
     groups.sort_by_cached_key(|(group, rows)| {
         (
             rows.iter().all(|row| row.ready),
@@ -32,6 +34,7 @@ pub(super) fn truncate_brokers(status: &mut RocketClusterStatus) {
         )
     });
 
+    // A group whose rows do not fit also loses the details in its row of `status.brokerGroups`.
     let mut row_count = 0;
     let mut kept_groups = BTreeSet::new();
     for (group, rows) in groups {
@@ -50,7 +53,7 @@ pub(super) fn truncate_brokers(status: &mut RocketClusterStatus) {
 /// Limits the number of waits for pods.
 ///
 /// Waits for pods that do not run are kept first, because lost volumes are detected among them.
-/// Then the oldest are kept, so that a newer wait cannot displace a wait and reset its start time.
+/// Then the oldest waits are kept: a wait that is dropped would lose its start time.
 pub(super) fn truncate_pod_waits(waits: &mut Vec<ClusterWaitStatus>, observed: &ObservedCluster) {
     let bound = MAX_STATUS_ROWS - OTHER_WAITS;
     if waits.len() > bound {

@@ -48,7 +48,7 @@ pub(super) fn failure_reason(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> Option<String> {
-    let trouble = observed.console.as_ref()?.trouble.as_ref()?;
+    let trouble = observed.console.as_ref()?.failure_reason.as_ref()?;
     cluster.console.as_ref()?;
     Some(format!("{}: {trouble}", names::console(&cluster.name)))
 }

@@ -54,8 +54,8 @@ pub(super) fn last_election(group: &ObservedBrokerGroup) -> Option<ElectionStatu
     })
 }
 
-/// The reason and message for `Degraded`, if a missing member leaves a group with failover without
-/// a master, unable to take sends, or with a single copy.
+/// The reason and message for `Degraded`, if a failover group misses a member and therefore has no
+/// master, rejects sends, or has only a single copy.
 ///
 /// In a rolling restart, a member is expected to be away for a moment, so the group gets more time.
 pub(super) fn degraded_reason(
@@ -68,9 +68,11 @@ pub(super) fn degraded_reason(
     let failover = group.failover.as_ref()?;
     let name = &group.name;
 
-    let is_planned =
+    // The absence is expected in a rolling restart, while failover is being turned on or off, and
+    // until the controller has reported the group's state.
+    let is_absence_expected =
         in_rolling_restart || !cluster.failover.is_settled() || failover.state.is_none();
-    let grace_seconds = if is_planned {
+    let grace_seconds = if is_absence_expected {
         MISSING_WAIT_SECONDS
     } else {
         SETTLE_SECONDS
@@ -80,7 +82,7 @@ pub(super) fn degraded_reason(
             .iter()
             .any(|wait| wait.r#for == pod && elapsed_seconds(wait, now) >= grace_seconds)
     };
-    let missing = &group
+    let missing_pod = &group
         .brokers
         .iter()
         .find(|broker| is_missing(&broker.pod))?
@@ -89,20 +91,23 @@ pub(super) fn degraded_reason(
     let Some(master) = &group.master else {
         let problem = match (&failover.problem, &failover.state) {
             (Some(problem), _) => problem.clone(),
-            (None, Some(_)) => format!("start {missing}, and a majority of the name servers"),
-            // Without a report, other conditions say what is wrong with the pods.
+            (None, Some(_)) => format!("start {missing_pod}, and a majority of the name servers"),
+            // The controller has not reported on the group. Other conditions say what is wrong with
+            // the pods.
             (None, None) => return None,
         };
         return Some(("NoMaster", format!("{name} has no master: {problem}")));
     };
 
+    // The group has a master. Right after an election, the other members need a moment to return to
+    // the in-sync set, so nothing is reported yet.
     let state = failover.state.as_ref()?;
     let is_settling = now.0.as_second() - state.election.time_ms / 1_000 < SETTLE_SECONDS;
     if is_settling {
         None
     } else if failover.refuses_sends {
         let message = format!(
-            "{name} takes no sends, because {master} has no slave in sync: bring {missing} back, add a broker with replicasPerGroup, or accept a single copy with failover.dataDurability: Preferred"
+            "{name} takes no sends, because {master} has no slave in sync: bring {missing_pod} back, add a broker with replicasPerGroup, or accept a single copy with failover.dataDurability: Preferred"
         );
         Some(("SendsRefused", message))
     } else if state.in_sync.len() == 1 {
@@ -110,8 +115,9 @@ pub(super) fn degraded_reason(
             ClusterMode::MasterSlaveSync => "acknowledges messages with a single copy",
             _ => "has no slave in sync",
         };
-        let message =
-            format!("{master} {consequence}, and {name} cannot fail over: bring {missing} back");
+        let message = format!(
+            "{master} {consequence}, and {name} cannot fail over: bring {missing_pod} back"
+        );
         Some(("SingleCopy", message))
     } else {
         None

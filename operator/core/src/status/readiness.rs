@@ -44,8 +44,8 @@ pub(super) struct ReadinessInput<'a> {
 
 pub(super) struct ReadinessVerdict {
     pub ready: ConditionUpdate,
-    /// `Reconciling` or `Stalled`, unless the cluster is ready.
-    pub why_not: Option<ConditionUpdate>,
+    /// The condition `Stalled` or `Reconciling`; `None` if the cluster is ready.
+    pub stalled_or_reconciling: Option<ConditionUpdate>,
     pub applied_spec_hash: Option<String>,
 }
 
@@ -54,6 +54,8 @@ fn not_ready(reason: &str, message: impl Into<String>) -> ConditionUpdate {
 }
 
 impl ReadinessInput<'_> {
+    /// Decides `Ready`, and which of `Stalled` and `Reconciling` accompanies it. The first problem
+    /// that is found gives `Ready` its reason.
     pub(super) fn verdict(&self) -> ReadinessVerdict {
         let cluster = &self.plan.cluster;
         let stalled = self.stalled();
@@ -71,13 +73,14 @@ impl ReadinessInput<'_> {
         let applied_spec_hash = if ready.status {
             Some(&cluster.spec_hash)
         } else {
-            // Once another spec has changed the cluster, the last one is no longer applied.
+            // The last applied hash stays only while the spec is the same, or the cluster is
+            // paused. Otherwise another spec is already changing the cluster.
             self.applied_spec_hash()
                 .filter(|hash| cluster.paused || **hash == cluster.spec_hash)
         };
 
         ReadinessVerdict {
-            why_not: stalled.or_else(|| reconciling(&ready)),
+            stalled_or_reconciling: stalled.or_else(|| reconciling(&ready)),
             applied_spec_hash: applied_spec_hash.cloned(),
             ready,
         }
@@ -89,7 +92,7 @@ impl ReadinessInput<'_> {
 
     /// The changes of the spec that are not carried out.
     fn refusals(&self) -> impl Iterator<Item = &RejectedSpecChange> {
-        // A refused rebuild is about a request for one pod, and says nothing about the spec.
+        // Leave out a refused rebuild: it is about a request for one pod, not about the spec.
         self.plan
             .refusals
             .iter()
@@ -102,8 +105,8 @@ impl ReadinessInput<'_> {
         let plan = self.plan;
         let cluster = &self.plan.cluster;
 
-        // A quorum that is at risk does not stall the cluster, because the missing member may come
-        // back.
+        // A refused change stalls the cluster, unless the refusal may end by itself: the missing
+        // member of a quorum may come back, and a Secret may arrive within its grace period.
         let blocking_refusal = self.refusals().find(|refusal| {
             refusal.reason != RefusalReason::QuorumAtRisk
                 && !is_in_grace_period(refusal.reason.as_str(), self.previous, self.now)
@@ -115,21 +118,26 @@ impl ReadinessInput<'_> {
             ));
         }
 
+        // A paused cluster is stalled if the operator would have something to do.
         if cluster.paused {
-            let has_work = self.applied_spec_hash() != Some(&cluster.spec_hash)
+            let has_unapplied_spec = self.applied_spec_hash() != Some(&cluster.spec_hash);
+            let is_healthy_but_closed = || self.unhealthy_pods.is_empty() && self.is_closed();
+            let has_work = has_unapplied_spec
                 || !plan.outdated.is_empty()
-                || !self.is_in_time()
-                || (self.unhealthy_pods.is_empty() && self.is_closed());
+                || self.has_overdue_wait()
+                || is_healthy_but_closed();
             let message = "the cluster does not match its spec, and the operator changes nothing until spec.paused is false";
             return has_work.then(|| stalled(PAUSED, message));
         }
 
+        // The removal of a broker group waits for the user.
         if let Some((scale_in::BLOCKED, message)) = self.scale_in_problem {
             return Some(stalled(scale_in::BLOCKED, message));
         }
 
+        // Everything is applied, but the spec itself leaves no master that accepts messages.
         let is_done =
-            self.unhealthy_pods.is_empty() && plan.is_converged() && plan.configure.is_empty();
+            self.unhealthy_pods.is_empty() && plan.is_converged() && plan.config_updates.is_empty();
         let message = "no master takes messages: all are fenced (spec.broker.fenced) or read-only (brokerPermission)";
         let broker = &cluster.broker;
         let is_closed_by_spec =
@@ -138,11 +146,14 @@ impl ReadinessInput<'_> {
             .then(|| stalled(NO_WRITABLE_BROKER, message))
     }
 
-    /// Whether no group takes messages, other than because of hibernation or a migration.
+    /// Whether no group accepts messages, other than because of hibernation or a migration.
     fn is_closed(&self) -> bool {
         !self.plan.cluster.hibernated
             && !self.follows_source()
-            && !self.groups.iter().any(|g| g.takes_messages(self.observed))
+            && !self
+                .groups
+                .iter()
+                .any(|g| g.accepts_messages(self.observed))
     }
 
     /// Whether any group is still a slave of a master in the cluster that it migrates from.
@@ -154,11 +165,11 @@ impl ReadinessInput<'_> {
             .any(|group| broker.follows_source(*group))
     }
 
-    /// Whether no wait has lasted too long yet.
-    fn is_in_time(&self) -> bool {
+    /// Whether any wait has lasted too long.
+    fn has_overdue_wait(&self) -> bool {
         self.waiting
             .iter()
-            .all(|wait| elapsed_seconds(wait, self.now) < LONG_WAIT_SECONDS)
+            .any(|wait| elapsed_seconds(wait, self.now) >= LONG_WAIT_SECONDS)
     }
 
     /// A false `Ready`, if groups are still copying from their old masters or taking over.
@@ -192,25 +203,29 @@ impl ReadinessInput<'_> {
         })
     }
 
-    /// Whether a planned restart explains the unhealthy pods: no more pods are down than restart
-    /// together. Other pods may be unready for a moment, because they have no master or no name
-    /// server.
+    /// Whether a planned restart explains the unhealthy pods.
+    ///
+    /// No more pods may be down than the operator restarts together. Further pods may be running
+    /// but unready for a moment, because they have no master or no name server.
     fn is_planned(&self) -> bool {
         let pods = || {
             self.unhealthy_pods
                 .iter()
                 .map(|(desired, _)| self.observed.pod(&desired.pod))
         };
-        let is_away = |pod: &Option<&ObservedPod>| {
+        let is_down = |pod: &Option<&ObservedPod>| {
             pod.is_none_or(|pod| pod.terminating || pod.server.is_none())
         };
         let max_unavailable = parallel_restart::max_unavailable_groups(&self.plan.cluster);
 
+        let had_no_outage = find(self.previous, READY).is_some_and(|ready| !is_outage(ready));
+        let has_failing_pod = pods().flatten().any(|pod| pod.failure_reason.is_some());
+
         self.in_rolling_restart
-            && find(self.previous, READY).is_some_and(|ready| !is_outage(ready))
-            && pods().filter(is_away).count() <= max_unavailable
-            && pods().flatten().all(|pod| pod.trouble.is_none())
-            && self.is_in_time()
+            && had_no_outage
+            && pods().filter(is_down).count() <= max_unavailable
+            && !has_failing_pod
+            && !self.has_overdue_wait()
     }
 
     /// A false `Ready`, if work remains although all servers are healthy.
@@ -222,10 +237,11 @@ impl ReadinessInput<'_> {
             Some(not_ready(refused.reason.as_str(), &refused.message))
         } else if !self.plan.cluster.paused && !self.plan.is_converged() {
             Some(not_ready("Scaling", "broker groups are being changed"))
-        } else if !self.plan.configure.is_empty()
+        } else if !self.plan.config_updates.is_empty()
             && self.applied_spec_hash() != Some(&self.plan.cluster.spec_hash)
         {
-            // The brokers were observed before they got these keys, which may close them for sends.
+            // The brokers were observed before they got the new keys, which may make them reject
+            // sends. So the new spec is ready only after another observation.
             Some(not_ready(
                 "Configuring",
                 "new configuration is being applied to running brokers",

@@ -37,7 +37,8 @@ const REMEDIES: &[(&str, &str)] = &[
         "usage per Container is",
         "the LimitRange of the namespace does not allow spec.broker.resources or spec.nameServer.resources: change one of them",
     ),
-    // Volumes. These come before placement, whose messages can contain them.
+    // Volumes. These entries come before those for placement, because a message about placement can
+    // also contain one of these fragments.
     (
         "storageclass.storage.k8s.io",
         "create the StorageClass; the class of existing volumes cannot be changed",

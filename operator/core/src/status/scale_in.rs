@@ -19,14 +19,18 @@ const BLOCKED_AFTER_SECONDS: i64 = 30;
 pub const REMEDY: &str =
     "start the consumers, or list the consumer groups and topics to ignore in spec.broker.scaleIn";
 
-/// The value of `status.scaleIn`. Its time `progressed` stays the same until there is progress.
+/// The value of `status.scaleIn`. Its timestamp `progressed` changes only when there is progress:
+/// another group, another step, or fewer unread messages.
 pub(super) fn scale_in_status(
     plan: &ReconcilePlan,
     previous: Option<&RocketClusterStatus>,
     now: &Time,
 ) -> Option<ScaleInStatus> {
     let scale_in = plan.scaling.scale_in.as_ref()?;
-    let messages = scale_in.left.as_ref().map(|left| round_up(left.messages()));
+    let messages = scale_in
+        .backlog
+        .as_ref()
+        .map(|left| round_up(left.messages()));
 
     let before = previous.and_then(|status| status.scale_in.as_ref());
     let unchanged = before.filter(|before| {
@@ -52,6 +56,7 @@ pub(super) fn round_up(messages: i64) -> i64 {
 }
 
 /// The reason and message for `Degraded`, if the removal takes too long or waits for the user.
+/// `row` is the new value of `status.scaleIn`.
 pub(super) fn degraded_reason(
     plan: &ReconcilePlan,
     row: Option<&ScaleInStatus>,
@@ -59,21 +64,25 @@ pub(super) fn degraded_reason(
 ) -> Option<(&'static str, String)> {
     let scale_in = plan.scaling.scale_in.as_ref()?;
     let row = row?;
+
+    // The removal is refused until the user has applied the remedy.
     if scale_in.is_refused
         && let Some(remedy) = &scale_in.remedy
     {
         return Some((BLOCKED, format!("{}. Remedy: {remedy}", row.message)));
     }
 
+    // Nobody reads the remaining messages.
     let idle_seconds = now.0.as_second() - row.progressed.0.as_second();
     let is_stuck = scale_in
-        .left
+        .backlog
         .as_ref()
         .is_some_and(ScaleInBlockingBacklog::is_stuck);
     if is_stuck && idle_seconds >= BLOCKED_AFTER_SECONDS {
         return Some((BLOCKED, format!("{}: {REMEDY}", row.message)));
     }
 
+    // Anything else is reported only after a long time without progress.
     let minutes = LONG_WAIT_SECONDS / 60;
     (idle_seconds >= LONG_WAIT_SECONDS).then(|| {
         let remedy = scale_in
@@ -89,7 +98,8 @@ pub(super) fn degraded_reason(
     })
 }
 
-/// Says what the removal is waiting for. The message has no numbers that change all the time.
+/// Describes the current step of a removal, and what it waits for. The text contains no message
+/// counts, so that the status does not change with every message.
 pub fn message(scale_in: &ScaleInProgress) -> String {
     let group = &scale_in.group;
     if scale_in.is_refused
@@ -98,7 +108,8 @@ pub fn message(scale_in: &ScaleInProgress) -> String {
         return format!("{group} is not removed: {why}");
     }
 
-    let reasons = match (&scale_in.waiting, &scale_in.left) {
+    // A wait that the plan names takes precedence over the unread messages.
+    let reasons = match (&scale_in.waiting, &scale_in.backlog) {
         (Some(waiting), _) => vec![waiting.clone()],
         (None, Some(left)) => backlog_reasons(left),
         (None, None) => Vec::new(),
@@ -129,7 +140,7 @@ fn backlog_reasons(backlog: &ScaleInBlockingBacklog) -> Vec<String> {
     let unread = &backlog.0;
     let mut reasons = Vec::new();
 
-    // These need the user, so they come first.
+    // Only the user can resolve the following reasons, so they come first.
     for group in unread.groups.iter().filter(|group| !group.online) {
         reasons.push(format!(
             "consumer group {} is offline and has messages to read",
@@ -142,7 +153,7 @@ fn backlog_reasons(backlog: &ScaleInBlockingBacklog) -> Vec<String> {
         ));
     }
 
-    // These resolve themselves.
+    // The remaining reasons go away by themselves.
     let online: Vec<String> = unread
         .groups
         .iter()

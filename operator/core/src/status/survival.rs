@@ -12,8 +12,8 @@ use crate::survival::{
 };
 use crate::validate::ValidatedClusterSpec;
 
-/// After the loss of any one node, a name server is left, a group takes sends, and all groups can
-/// be read.
+/// The condition that after the loss of any one node, a name server is left, a group accepts sends,
+/// and all groups can be read.
 pub const SURVIVES_NODE_LOSS: &str = "SurvivesNodeLoss";
 /// Like [`SURVIVES_NODE_LOSS`], but for the loss of any one zone.
 pub const SURVIVES_ZONE_LOSS: &str = "SurvivesZoneLoss";
@@ -24,7 +24,7 @@ enum LossEffect {
     SendsStop,
     NoNameServer,
     MessagesUnreadable,
-    /// The cluster survives this effect and the next.
+    /// With this effect or a milder one, the cluster is still considered to survive.
     NewestMessagesAtRisk,
     OtherGroupsTakeSends,
 }
@@ -59,8 +59,9 @@ pub(super) fn conditions(
         return Vec::new();
     }
 
+    // The loss of a zone can be predicted only if the zones of all nodes are known.
     let before = previous.map_or(&[][..], |status| &status.conditions);
-    let store = |update| condition(update, cluster.generation, before, now);
+    let to_condition = |update| condition(update, cluster.generation, before, now);
     let node_without_zone = places()
         .filter(|place| place.zone.is_none())
         .find_map(|place| place.node.as_ref());
@@ -75,7 +76,7 @@ pub(super) fn conditions(
             .filter_map(|place| place.zone.clone())
             .map(FailureDomain::Zone)
             .collect();
-        store(survival_condition(
+        to_condition(survival_condition(
             SURVIVES_ZONE_LOSS,
             cluster,
             status,
@@ -84,7 +85,7 @@ pub(super) fn conditions(
     };
 
     vec![
-        store(survival_condition(
+        to_condition(survival_condition(
             SURVIVES_NODE_LOSS,
             cluster,
             status,
@@ -94,7 +95,8 @@ pub(super) fn conditions(
     ]
 }
 
-/// The condition `kind`: whether the cluster survives the loss of any one of these domains.
+/// The condition `kind`: whether the cluster survives the loss of any one of these domains. The
+/// worst effect determines its status and reason.
 fn survival_condition(
     kind: &'static str,
     cluster: &ValidatedClusterSpec,
@@ -110,6 +112,7 @@ fn survival_condition(
         .collect();
     effects.sort();
 
+    // The effects are sorted from worst to mildest.
     let Some((worst, _)) = effects.first().cloned() else {
         let message = "whichever is lost, all groups take sends and keep their messages";
         return ConditionUpdate::new(kind, true, "AllGroupsGoOn", message);
@@ -123,28 +126,29 @@ fn survival_condition(
 /// The worst effect of a loss, with a description; `None` if the loss has no effect.
 fn worst_effect(prediction: &LossPrediction) -> Option<(LossEffect, String)> {
     let groups = &prediction.groups;
-    let first_group =
+    let first_group_where =
         |predicate: fn(&&BrokerGroupPrediction) -> bool| Some(&groups.iter().find(predicate)?.name);
 
-    Some(if first_group(|group| group.takes_sends).is_none() {
+    // Check the effects from worst to mildest.
+    Some(if first_group_where(|group| group.takes_sends).is_none() {
         (LossEffect::SendsStop, "no group takes sends".to_owned())
     } else if prediction.name_servers == 0 {
         (
             LossEffect::NoNameServer,
             "no name server is left".to_owned(),
         )
-    } else if let Some(name) = first_group(|group| !group.is_readable) {
+    } else if let Some(name) = first_group_where(|group| !group.is_readable) {
         (
             LossEffect::MessagesUnreadable,
             format!("the messages of {name} cannot be read"),
         )
-    } else if let Some(name) = first_group(|group| group.at_risk != MessagesAtRisk::Nothing) {
+    } else if let Some(name) = first_group_where(|group| group.at_risk != MessagesAtRisk::Nothing) {
         (
             LossEffect::NewestMessagesAtRisk,
             format!("{name} may lose its newest messages"),
         )
     } else {
-        let name = first_group(|group| !group.takes_sends)?;
+        let name = first_group_where(|group| !group.takes_sends)?;
         (
             LossEffect::OtherGroupsTakeSends,
             format!("{name} takes no sends"),

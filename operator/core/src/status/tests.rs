@@ -95,7 +95,7 @@ fn missing_pods_are_named_and_timestamps_stay_while_nothing_changes() {
 fn refusals_and_failing_pods_set_the_degraded_condition() {
     let cluster = cluster();
     let mut observed = healthy(&cluster);
-    observed.pods[0].trouble = Some("ImagePullBackOff: no such image".to_owned());
+    observed.pods[0].failure_reason = Some("ImagePullBackOff: no such image".to_owned());
     let failing = status(&plan(&cluster, &observed), &observed, None, &at(0));
     assert_eq!(condition(&failing, DEGRADED).reason, "PodsFailing");
     assert_eq!(
@@ -137,7 +137,7 @@ fn an_invalid_spec_keeps_the_previous_status_fields() {
         &ReconcileFailure {
             reason: "ApplyFailed",
             message: "boom",
-            only_user: false,
+            needs_user_action: false,
         },
         Some(&before),
         &at(1),
@@ -463,7 +463,7 @@ fn the_argo_cd_health_check_reflects_the_cluster_status() {
     let rolls = status(&plan(&cluster, &rolls), &rolls, Some(&well), &at(1));
     assert_eq!(argo_health(&rolls), "Progressing");
     let mut fails = observed.clone();
-    fails.pods[0].trouble = Some("ImagePullBackOff".to_owned());
+    fails.pods[0].failure_reason = Some("ImagePullBackOff".to_owned());
     let fails = status(&plan(&cluster, &fails), &fails, Some(&well), &at(1));
     assert_eq!(argo_health(&fails), "Degraded");
 
@@ -502,7 +502,7 @@ fn the_console_is_reported_but_does_not_affect_availability() {
     observed.console = Some(ObservedConsole {
         available: false,
         is_rolling: false,
-        trouble: Some("ImagePullBackOff: no such image".to_owned()),
+        failure_reason: Some("ImagePullBackOff: no such image".to_owned()),
     });
     let failing = says(&observed, Some(&first), &minute(6));
     let message = &condition(&failing, DEGRADED).message;
@@ -511,7 +511,7 @@ fn the_console_is_reported_but_does_not_affect_availability() {
     observed.console = Some(ObservedConsole {
         available: true,
         is_rolling: false,
-        trouble: None,
+        failure_reason: None,
     });
     let up = says(&observed, Some(&failing), &minute(7));
     assert!(up.console.as_ref().unwrap().ready && up.waiting.is_empty());

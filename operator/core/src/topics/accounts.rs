@@ -62,8 +62,10 @@ pub(super) fn successors(account: &str) -> impl Iterator<Item = String> {
 }
 
 impl DesiredMetadata {
-    /// The accounts that were last applied on all brokers for this very object. No other object may
-    /// get their passwords.
+    /// The accounts that the status records as applied on all brokers for this object.
+    ///
+    /// Returns `None` if the status belongs to an earlier object with the same name, or if the name
+    /// is newly claimed, so that no object gets another one's passwords.
     ///
     /// A tenant may be able to write the object's status, so a status that names another user's
     /// accounts is ignored.
@@ -88,13 +90,14 @@ impl DesiredMetadata {
         (credentials.username == self.name).then_some(credentials)
     }
 
-    /// The account that stays valid in addition to `current`. Its overlap begins when the status
-    /// records `current`.
+    /// The account that stays valid in addition to `current`, or `None` if there is no overlap or
+    /// it has ended. The overlap begins when the status records `current`.
     pub fn previous_account(&self, current: &str, now: &Time) -> Option<String> {
         if !self.options.has_overlap() {
             return None;
         }
 
+        // The status does not record `current` yet, so the recorded account is the previous one.
         let credentials = self.credentials()?;
         if credentials.username != current {
             return Some(credentials.username.clone());
@@ -108,8 +111,8 @@ impl DesiredMetadata {
         }
     }
 
-    /// A declaration that gives another account of this user the same permissions. That account
-    /// keeps its password, and is never created.
+    /// A declaration that gives another account of this user the same permissions. It has no
+    /// password, so an existing account keeps its own, and a missing one is not created.
     pub fn for_account(&self, account: &str) -> Self {
         let mut other = Self {
             name: account.to_owned(),
@@ -122,7 +125,8 @@ impl DesiredMetadata {
         other
     }
 
-    /// `status.credentials` when all brokers have the account `self.name`.
+    /// The value of `status.credentials` once all brokers have the account `self.name`. `previous`
+    /// is the account that stays valid during the overlap.
     pub fn applied_credentials(&self, previous: Option<&str>, now: &Time) -> UserCredentialsStatus {
         let unchanged = self
             .credentials()

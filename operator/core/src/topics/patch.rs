@@ -69,17 +69,17 @@ pub(super) enum MetadataPatch {
 impl MetadataPatch {
     /// The entry that a broker should have, given its current entry `before`.
     ///
-    /// For a topic, `in_use` is the number of queues up to the last one that has messages.
+    /// For a topic, `queues_in_use` is the number of queues up to the last one that has messages.
     pub(super) fn apply(
         &self,
         name: &str,
         before: Option<&BrokerMetadataEntry>,
-        in_use: Option<i32>,
+        queues_in_use: Option<i32>,
     ) -> BrokerMetadataEntry {
         match self {
             Self::Topic(patch) => {
                 let before = before.and_then(BrokerMetadataEntry::as_topic);
-                BrokerMetadataEntry::Topic(patch.apply(name, before, in_use))
+                BrokerMetadataEntry::Topic(patch.apply(name, before, queues_in_use))
             }
             Self::ConsumerGroup(patch) => {
                 BrokerMetadataEntry::ConsumerGroup(patch.apply(match before {
@@ -127,19 +127,33 @@ pub(super) struct TopicPatch {
 }
 
 impl TopicPatch {
-    fn apply(&self, name: &str, before: Option<&TopicConfig>, in_use: Option<i32>) -> TopicConfig {
-        let new = || TopicConfig::new(name, NEW_TOPIC_QUEUES, TopicConfig::default().perm);
-        let mut topic = before.cloned().unwrap_or_else(new);
+    /// The topic as a broker should have it, given its current configuration `before`.
+    ///
+    /// `queues_in_use` is the number of queues up to the last one that has messages. If it is
+    /// unknown, no read queue is removed.
+    fn apply(
+        &self,
+        name: &str,
+        before: Option<&TopicConfig>,
+        queues_in_use: Option<i32>,
+    ) -> TopicConfig {
+        let new_topic = || TopicConfig::new(name, NEW_TOPIC_QUEUES, TopicConfig::default().perm);
+        let mut topic = before.cloned().unwrap_or_else(new_topic);
         topic.perm = self.perm.unwrap_or(topic.perm);
 
         if let Some(queues) = self.queues {
-            // Keep the read queues that may still have messages, so that consumers can read them.
-            let readable = before.map_or(0, |before| before.read_queue_nums);
-            topic.read_queue_nums = in_use.unwrap_or(readable).min(readable).max(queues);
+            // When the topic shrinks, keep the read queues that may still have messages, so that
+            // consumers can read them.
+            let current_read_queues = before.map_or(0, |before| before.read_queue_nums);
+            topic.read_queue_nums = queues_in_use
+                .unwrap_or(current_read_queues)
+                .min(current_read_queues)
+                .max(queues);
             topic.write_queue_nums = queues;
         }
 
-        // Brokers cannot change the cleanup policy of an existing topic.
+        // Set the attributes. The cleanup policy is set only for a new topic, because brokers
+        // cannot change it later.
         let cleanup_policy = if before.is_none() {
             self.cleanup_policy
         } else {
@@ -236,7 +250,8 @@ impl UserPatch {
         user.info = UserInfo {
             username: name.to_owned(),
             password: self.password.clone().or(user.info.password),
-            // Brokers do not report an empty quota.
+            // Brokers report an empty quota as `None`. Do the same, so that the entries compare
+            // equal.
             quota: self.quota.or(user.info.quota).filter(|q| !q.is_empty()),
             user_type: Some(if self.super_user { "Super" } else { "Normal" }.to_owned()),
             user_status: Some("enable".to_owned()),

@@ -1,9 +1,8 @@
 //! Which broker groups have an ordered topic.
 //!
 //! With more or fewer queues, a key maps to another queue. So an ordered topic must stay off a
-//! group that was added later, and must return to a group that has lost its volume. The brokers
-//! cannot distinguish these two cases, so the topic's groups are recorded before it is created on
-//! them.
+//! group that was added later, but must return to a group that has lost its volume. Both groups
+//! simply lack the topic, so the topic's groups are recorded before it is created on them.
 
 use super::{BrokerGroupMetadata, BrokerMetadataEntry, DesiredMetadata, owners};
 use crate::plan::scaling::TopicSummary;
@@ -25,7 +24,8 @@ pub fn place_ordered_topics(
     // Forget groups and topics that are gone.
     placements.retain(|name, groups| {
         groups.retain(|group| brokers.iter().any(|broker| broker.name == *group));
-        // After a restore, the object may still arrive.
+        // Keep a topic without an object as long as a group may have it. After a restore, its
+        // object may still arrive.
         let is_wanted = owners.contains_key(name.as_str()) || may_exist(brokers, name);
         is_wanted && !groups.is_empty()
     });
@@ -36,8 +36,10 @@ pub fn place_ordered_topics(
     }
 }
 
-/// Decides and records which groups have one topic, if the topic is ordered. `may_move` says
-/// whether the user accepts that its keys move to other queues.
+/// Decides on which groups one topic belongs, if the topic is ordered. The result is recorded in
+/// `placements`, and marked in each of the `brokers`.
+///
+/// `may_move` says whether the user accepts that the topic's keys move to other queues.
 fn place_topic(
     placements: &mut TopicPlacements,
     owner: &DesiredMetadata,
@@ -45,38 +47,47 @@ fn place_topic(
     may_move: bool,
 ) {
     let name = owner.name.as_str();
-    let rows = Vec::from_iter(brokers.iter().filter_map(|broker| broker.row(name)));
+    let entries = Vec::from_iter(brokers.iter().filter_map(|broker| broker.row(name)));
     let recorded = placements.remove(name);
 
-    // Producers may already have mapped keys to queues, even if no group has the topic now.
-    let has_keys = rows.iter().copied().any(is_ordered) || (rows.is_empty() && recorded.is_some());
-    if !has_keys && !is_ordered(&owner.patch.apply(name, rows.first().copied(), None)) {
+    // Producers may have mapped keys to queues if a group has the topic as an ordered one, or if
+    // it is recorded and all groups have lost it.
+    let has_mapped_keys =
+        entries.iter().copied().any(is_ordered) || (entries.is_empty() && recorded.is_some());
+    let will_be_ordered = || is_ordered(&owner.patch.apply(name, entries.first().copied(), None));
+    if !has_mapped_keys && !will_be_ordered() {
         return;
     }
 
-    // A new or rebalanced topic goes to all groups, but only once they are known.
-    let is_new = !has_keys && recorded.is_none();
-    let spreads = may_move || is_new;
+    // A new or rebalanced topic goes to all groups, but only when all of them answer. A new topic
+    // also waits until the list of groups is up to date, because it cannot spread later.
+    let is_new = !has_mapped_keys && recorded.is_none();
+    let goes_to_all_groups = may_move || is_new;
     let all_answer = brokers.iter().all(|broker| broker.table.is_ok());
-    let spreads_now = spreads && all_answer && (may_move || !is_outdated(brokers));
+    let is_placed_everywhere_now =
+        goes_to_all_groups && all_answer && (may_move || !is_group_list_outdated(brokers));
 
-    let mut groups = recorded.unwrap_or_default();
+    // Add the groups that have the topic or are to get it now. A rebalanced topic gives up the
+    // groups that are being removed.
+    let mut topic_groups = recorded.unwrap_or_default();
     for broker in brokers {
-        if may_move && broker.leaves {
-            groups.remove(&broker.name);
-        } else if broker.row(name).is_some() || (spreads_now && !broker.leaves) {
-            groups.insert(broker.name.clone());
+        if may_move && broker.is_leaving {
+            topic_groups.remove(&broker.name);
+        } else if broker.row(name).is_some() || (is_placed_everywhere_now && !broker.is_leaving) {
+            topic_groups.insert(broker.name.clone());
         }
 
-        if groups.contains(&broker.name) {
-            broker.placed.insert(name.to_owned());
-        } else if !spreads {
-            broker.without.insert(name.to_owned());
+        // If the topic is yet to go to all groups, a group without it is neither placed nor
+        // excluded.
+        if topic_groups.contains(&broker.name) {
+            broker.placed_topics.insert(name.to_owned());
+        } else if !goes_to_all_groups {
+            broker.excluded_topics.insert(name.to_owned());
         }
     }
 
-    if !groups.is_empty() {
-        placements.insert(name.to_owned(), groups);
+    if !topic_groups.is_empty() {
+        placements.insert(name.to_owned(), topic_groups);
     }
 }
 
@@ -87,7 +98,7 @@ pub(super) fn may_exist(brokers: &[BrokerGroupMetadata], name: &str) -> bool {
         .any(|broker| broker.table.is_err() || broker.row(name).is_some())
 }
 
-fn is_outdated(brokers: &[BrokerGroupMetadata]) -> bool {
+fn is_group_list_outdated(brokers: &[BrokerGroupMetadata]) -> bool {
     brokers.iter().any(|broker| broker.is_outdated)
 }
 
@@ -107,15 +118,21 @@ pub(super) fn awaits_all_groups(
 ) -> bool {
     let name = &declaration.name;
     let some_are_unreachable = brokers.iter().any(|broker| broker.table.is_err());
-    if brokers.iter().any(|broker| broker.placed.contains(name)) {
+
+    // The topic already has its groups, so an outdated list of groups does not matter.
+    if brokers
+        .iter()
+        .any(|broker| broker.placed_topics.contains(name))
+    {
         return some_are_unreachable;
     }
-    (some_are_unreachable || is_outdated(brokers))
+    (some_are_unreachable || is_group_list_outdated(brokers))
         && is_ordered(&declaration.patch.apply(name, None, None))
 }
 
 /// Another group's entry for an ordered topic, as the base for creating the topic on a further
-/// group. An adopted topic has settings that its object lacks, such as the number of its queues.
+/// group. A topic that existed before its object may have settings that the object does not
+/// specify, such as the number of its queues.
 pub(super) fn template<'a>(
     brokers: &'a [BrokerGroupMetadata],
     name: &str,

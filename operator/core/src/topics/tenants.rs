@@ -25,10 +25,11 @@ use crate::status::INVALID_SPEC;
 use crate::text::list;
 use crate::validate::tenants::conflicts;
 
-/// The maximum `retryQueues` of a tenant's consumer group. Retry queues count against no quota.
+/// The maximum `retryQueues` of a tenant's consumer group. They need this limit of their own,
+/// because the tenant's quota does not cover them.
 const MAX_RETRY_QUEUES: i32 = 8;
-/// The actions that a tenant may grant. With others, a user could create and change topics beyond
-/// the quota.
+/// The actions that a tenant may grant. With any other action, a user could create and change
+/// topics beyond the quota.
 const ALLOWED_ACTIONS: [&str; 3] = ["Pub", "Sub", "Get"];
 
 /// A name that a tenant uses.
@@ -98,8 +99,8 @@ impl<'a> Tenants<'a> {
 
     /// Removes the claims that no grant covers any more.
     ///
-    /// The users among them stay in `notes`, so they are deleted. Topics and consumer groups are
-    /// kept in the brokers, whatever `whenDeleted` their objects had.
+    /// Users with such a claim stay in `notes`, so they are deleted. Topics and consumer groups are
+    /// removed from `notes`, so they stay in the brokers, whatever `whenDeleted` their objects had.
     pub fn withdraw(
         &self,
         kind: MetadataResourceKind,
@@ -129,8 +130,8 @@ impl<'a> Tenants<'a> {
         let is_foreign = |object: &mut DesiredMetadata| {
             object.is_tenant && self.with_name(&object.namespace, &object.name).is_none()
         };
-        let mut refused = Vec::from_iter(objects.extract_if(.., is_foreign));
-        for object in &mut refused {
+        let mut rejected = Vec::from_iter(objects.extract_if(.., is_foreign));
+        for object in &mut rejected {
             let message = match self.0.get(&*object.namespace) {
                 Some(TenantSpec { prefix, .. }) => format!(
                     "{}: the names of this namespace must begin with {prefix}",
@@ -148,7 +149,7 @@ impl<'a> Tenants<'a> {
             .filter(|name| claims.contains_key(*name))
             .cloned()
             .collect();
-        let exceeded = self.claim(kind, objects, claims);
+        let quota_errors = self.claim(kind, objects, claims);
 
         // Reduce each object to what its tenant may have.
         for object in objects.iter_mut().filter(|object| object.is_tenant) {
@@ -156,7 +157,9 @@ impl<'a> Tenants<'a> {
             if let Some(tenant) = self.0.get(&*object.namespace) {
                 confine(object, tenant);
             }
-            if let Some(message) = exceeded.get(&object.name) {
+
+            // A topic that exceeds the quota keeps the number of queues that it has claimed before.
+            if let Some(message) = quota_errors.get(&object.name) {
                 object.problem = Some(MetadataProblem::QuotaExceeded(message.clone()));
                 if let MetadataPatch::Topic(patch) = &mut object.patch {
                     patch.queues = claims.get(&object.name).map(|claim| claim.queues);
@@ -164,11 +167,12 @@ impl<'a> Tenants<'a> {
             }
         }
 
-        // An object that exceeds the quota stays only if it has an earlier claim.
-        refused.extend(objects.extract_if(.., |object| {
-            exceeded.contains_key(&object.name) && !claims.contains_key(&object.name)
+        // An object that exceeds the quota is rejected entirely, unless its name was claimed
+        // before.
+        rejected.extend(objects.extract_if(.., |object| {
+            quota_errors.contains_key(&object.name) && !claims.contains_key(&object.name)
         }));
-        refused
+        rejected
     }
 
     /// Claims names and queues, for the oldest objects first. Returns the names for which the quota
@@ -179,7 +183,8 @@ impl<'a> Tenants<'a> {
         objects: &[DesiredMetadata],
         claims: &mut TenantClaims,
     ) -> BTreeMap<String, String> {
-        // The cluster's own namespace needs no claims, and takes a name away from a tenant.
+        // Only tenants need claims. If an object in the cluster's own namespace owns a name, a
+        // tenant loses its claim to that name.
         let mut owners = Vec::from_iter(owners(objects).into_values());
         for owner in owners.extract_if(.., |owner| !owner.is_tenant) {
             claims.remove(&owner.name);
@@ -187,6 +192,7 @@ impl<'a> Tenants<'a> {
         owners.retain(|owner| !owner.is_placeholder);
         owners.sort_by_key(|owner| owner.rank());
 
+        // Add up what the existing claims use.
         let mut usage_by_namespace: BTreeMap<String, QuotaUsage> = BTreeMap::new();
         for claim in claims.values() {
             let usage = usage_by_namespace
@@ -196,12 +202,14 @@ impl<'a> Tenants<'a> {
             usage.queues = usage.queues.saturating_add(claim.queues);
         }
 
+        // Add or raise each owner's claim, if its tenant's quota has room.
         let mut exceeded = BTreeMap::new();
         for owner in owners {
             let quota = &self.0[&*owner.namespace].quota;
             let claimed_queues = claims.get(&owner.name).map(|claim| claim.queues);
-            let (max_names, queues) = match kind {
-                // Only `count_queues` lowers a claim.
+            let (max_names, required_queues) = match kind {
+                // A claim never shrinks here, because the brokers may still have the queues. Only
+                // `count_queues` lowers it.
                 MetadataResourceKind::Topic => (
                     quota.topics,
                     owner
@@ -218,7 +226,7 @@ impl<'a> Tenants<'a> {
                 .entry(owner.namespace.clone())
                 .or_default();
             let is_new_name = claimed_queues.is_none();
-            let added_queues = queues - claimed_queues.unwrap_or(0);
+            let added_queues = required_queues - claimed_queues.unwrap_or(0);
             let exceeded_limit = if is_new_name && usage.names >= max_names {
                 Some(format!("{max_names} {}s", kind.noun()))
             } else if added_queues > 0 && added_queues > quota.queues - usage.queues {
@@ -236,7 +244,13 @@ impl<'a> Tenants<'a> {
             usage.names += i32::from(is_new_name);
             usage.queues += added_queues;
             let namespace = owner.namespace.clone();
-            claims.insert(owner.name.clone(), TenantClaim { namespace, queues });
+            claims.insert(
+                owner.name.clone(),
+                TenantClaim {
+                    namespace,
+                    queues: required_queues,
+                },
+            );
         }
 
         exceeded
@@ -269,7 +283,8 @@ pub fn count_queues(
             continue;
         };
 
-        // A claim is lowered only while all groups answer.
+        // A group that does not answer may have more queues, so the claim is lowered only while all
+        // groups answer.
         let minimum = if all_answer {
             owner.patch.queues()
         } else {
@@ -279,8 +294,9 @@ pub fn count_queues(
     }
 }
 
-/// Removes the notes of names whose objects now say `Retain`, for a cluster whose brokers are not
-/// queried. A tenant's object does this only for a name that it has claimed.
+/// Removes the notes of names whose objects now say `Retain`, so that they are not deleted. This is
+/// for a cluster whose brokers are not queried, and which therefore gets no plan. A tenant's object
+/// can cancel a deletion only for a name that the tenant has claimed.
 pub fn cancel_deletions(
     objects: &[DesiredMetadata],
     claims: &TenantClaims,
@@ -346,7 +362,8 @@ fn confine_user(user: &mut UserPatch, tenant: &TenantSpec) -> Vec<String> {
     }
 
     let permissions = user.permissions.get_or_insert_default();
-    // The tools' group is dropped silently, because all tenants would share its retry topic.
+    // Drop the permission on the tools' consumer group, because all tenants would share its retry
+    // topic. The operator adds this permission by itself, so it is no violation.
     permissions.retain(|entry| entry.resource.strip_prefix("Group:") != Some(TOOLS_GROUP));
     for entry in permissions.extract_if(.., |entry| !is_allowed(entry, prefix)) {
         violations.push(format!(
@@ -355,6 +372,7 @@ fn confine_user(user: &mut UserPatch, tenant: &TenantSpec) -> Vec<String> {
         ));
     }
 
+    // Each limit of the tenant applies, unless the user has a lower one.
     let tenant_quota = tenant.quota.per_user.iter().map(Quota::from);
     let mut quota = user.quota.unwrap_or_default();
     for (kind, limit) in tenant_quota.flat_map(Quota::limits) {
@@ -396,22 +414,26 @@ pub fn accounts_to_check(users: &[DesiredMetadata]) -> impl Iterator<Item = Stri
 /// Keeps a tenant from taking over an existing account.
 ///
 /// A user's new claim is withdrawn if the brokers already have accounts of that user, unless the
-/// object knows the password of the latest one. `users` have the names and passwords of their
-/// accounts. Returns the names whose accounts must not be touched.
+/// object knows the password of the latest one. The user then gets a problem for its status.
+///
+/// `users` has an entry for each account, with its name and its password, if that is known. Returns
+/// the user names whose accounts must not be touched.
 pub fn check_new_users(
     users: &mut [DesiredMetadata],
     brokers: &[BrokerGroupMetadata],
     claims: &mut TenantClaims,
 ) -> BTreeSet<String> {
-    let name_of = |user: &DesiredMetadata| accounts::split(&user.name).0.to_owned();
+    let user_name_of = |user: &DesiredMetadata| accounts::split(&user.name).0.to_owned();
 
     // Every new claim is refused until its account has passed the check.
     let mut refused: BTreeSet<String> = users
         .iter()
         .filter(|user| user.has_new_claim)
-        .map(name_of)
+        .map(user_name_of)
         .collect();
 
+    // Take the password out of the patch, and put it back only if the check passes. Without a
+    // password, no account is created or overwritten.
     for user in users.iter_mut().filter(|user| user.has_new_claim) {
         let MetadataPatch::User(patch) = &mut user.patch else {
             continue;
@@ -422,15 +444,16 @@ pub fn check_new_users(
         match check_account(&user.name, &password, brokers) {
             Ok(()) => {
                 patch.password = Some(password);
-                refused.remove(&name_of(user));
+                refused.remove(&user_name_of(user));
             }
             Err(problem) => user.problem = Some(problem),
         }
     }
 
+    // Give the remaining accounts of a refused user a problem too. This covers the previous account
+    // of an overlap, which was skipped above because it has no password to check.
     for user in users.iter_mut().filter(|user| user.has_new_claim) {
-        // This also disables the previous account of an overlap, which has no password to check.
-        if user.problem.is_none() && refused.contains(&name_of(user)) {
+        if user.problem.is_none() && refused.contains(&user_name_of(user)) {
             user.problem = Some(name_taken(&user.name));
         }
     }
@@ -450,6 +473,7 @@ fn check_account(
         return Err(MetadataProblem::WaitsForBrokers(message));
     }
 
+    // An account that no group has is free only if the user has no earlier account either.
     let rows = Vec::from_iter(brokers.iter().filter_map(|b| b.row(account)?.as_user()));
     let is_free_or_own = if rows.is_empty() {
         !accounts::predecessors(account).any(|earlier| may_exist(brokers, &earlier))

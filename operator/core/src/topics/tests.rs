@@ -153,16 +153,18 @@ fn queues_are_removed_only_when_no_message_can_be_lost() {
     }
     assert_eq!(shrinking(&orders, table), ["orders"]);
 
-    for (in_use, expected) in [
+    for (queues_in_use, expected) in [
         (8, vec![]),
         (5, vec!["broker-0 orders: readQueueNums=5"]),
         (0, vec!["broker-0 orders: readQueueNums=2"]),
     ] {
-        broker.in_use.insert("orders".to_owned(), in_use);
-        assert_eq!(now(&broker), expected, "{in_use}");
+        broker
+            .queues_in_use
+            .insert("orders".to_owned(), queues_in_use);
+        assert_eq!(now(&broker), expected, "{queues_in_use}");
     }
 
-    broker.in_use.insert("orders".to_owned(), 5);
+    broker.queues_in_use.insert("orders".to_owned(), 5);
     let (ready, message, _) = says(
         &orders[0],
         &orders,
@@ -233,7 +235,7 @@ fn a_topic_without_an_object_is_deleted_only_if_recorded_for_deletion() {
     let deletion = PlannedMetadataDeletion {
         name: "gone".to_owned(),
         brokers: vec!["broker-0".to_owned()],
-        everywhere: true,
+        all_groups_answered: true,
     };
     assert_eq!(first.deletions, std::slice::from_ref(&deletion));
 
@@ -242,7 +244,7 @@ fn a_topic_without_an_object_is_deleted_only_if_recorded_for_deletion() {
     assert_eq!(
         later.deletions,
         [PlannedMetadataDeletion {
-            everywhere: false,
+            all_groups_answered: false,
             ..deletion
         }]
     );
@@ -261,12 +263,12 @@ fn a_leaving_group_gets_no_new_topics_and_a_later_group_no_ordered_topic() {
         broker("broker-1", json!({})),
         broker("broker-2", json!({"orders": row(8)})),
     ];
-    brokers[2].leaves = true;
+    brokers[2].is_leaving = true;
 
     let pin = |brokers: &mut [BrokerGroupMetadata], rebalanced: &[String]| {
         for broker in &mut *brokers {
-            broker.placed.clear();
-            broker.without.clear();
+            broker.placed_topics.clear();
+            broker.excluded_topics.clear();
         }
         place_ordered_topics(&mut BTreeMap::new(), &declared, brokers, rebalanced);
     };
@@ -306,7 +308,7 @@ fn a_leaving_group_gets_no_new_topics_and_a_later_group_no_ordered_topic() {
     assert_eq!(now(&brokers)[0], "broker-1 keyed");
 
     // The ordered topic also stays on a group that is leaving or does not respond.
-    brokers[0].leaves = true;
+    brokers[0].is_leaving = true;
     pin(&mut brokers, &[]);
     assert_eq!(now(&brokers), ["broker-1 orders", "broker-2 orders"]);
     brokers[0].table = Err("it has no master".to_owned());

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::SpecFieldErrors;
 use crate::api::{ClusterMode, DataDurability, RocketClusterSpec};
 
-/// The numbers of name servers with failover; the first is the default.
+/// The allowed numbers of name servers in a cluster with failover; the first is the default.
 pub(super) const CONTROLLER_COUNTS: [i32; 2] = [3, 5];
 
 /// Keys of broker.conf that failover sets, or that would contradict the mode.
@@ -132,6 +132,7 @@ pub(super) fn check(spec: &RocketClusterSpec, name_servers: i32, problems: &mut 
         );
     }
 
+    // Failover sets these keys, so the user may not.
     problems.owned_keys(
         "spec.broker.config",
         &spec.broker.config,

@@ -6,6 +6,9 @@ use crate::names;
 
 /// Checks the listeners, and returns them in the order of their names, so that reordering them in
 /// the spec restarts no pod.
+///
+/// `last_group` is the highest group number and `replicas` the size of a group. Together they
+/// determine how many ports a listener needs.
 pub(super) fn check(
     cluster: &str,
     spec: &RocketClusterSpec,
@@ -13,13 +16,13 @@ pub(super) fn check(
     replicas: i32,
     problems: &mut SpecFieldErrors,
 ) -> Vec<ListenerSpec> {
-    let tls = spec
+    let cluster_tls = spec
         .security
         .as_ref()
         .and_then(|security| security.tls.as_ref());
 
     for (index, listener) in spec.listeners.iter().enumerate() {
-        let mut add = |field: &str, sentence: String| {
+        let mut reject = |field: &str, sentence: String| {
             problems.add(format!("spec.listeners[{index}].{field}"), sentence);
         };
 
@@ -27,15 +30,15 @@ pub(super) fn check(
             .iter()
             .any(|other| other.name == listener.name)
         {
-            add(
+            reject(
                 "name",
                 format!("there is another listener {}", listener.name),
             );
         }
 
-        match (listener.tls, tls) {
-            (Some(_), None) => add("tls", "needs spec.security.tls, which has the certificate".to_owned()),
-            (Some(listener_tls), Some(tls)) if tls.require_client_certificates && listener_tls.mode != tls.mode => add(
+        match (listener.tls, cluster_tls) {
+            (Some(_), None) => reject("tls", "needs spec.security.tls, which has the certificate".to_owned()),
+            (Some(listener_tls), Some(tls)) if tls.require_client_certificates && listener_tls.mode != tls.mode => reject(
                 "tls.mode",
                 "spec.security.tls.requireClientCertificates is for all listeners, so they must have the mode of spec.security.tls".to_owned(),
             ),
@@ -49,14 +52,14 @@ pub(super) fn check(
                 .is_some_and(|(group, ordinal)| names::broker_pod(cluster, group, ordinal) == *pod);
             if !is_broker_pod {
                 let first = names::broker_pod(cluster, 0, 0);
-                add(
+                reject(
                     "brokers",
                     format!("\"{pod}\" is not a broker pod; they are named {first} and so on"),
                 );
             }
         }
 
-        check_ports(listener, last_group, replicas, add);
+        check_ports(listener, last_group, replicas, reject);
     }
 
     let mut sorted = spec.listeners.clone();
@@ -64,44 +67,47 @@ pub(super) fn check(
     sorted
 }
 
-/// Checks that the ports from `firstPort` on have room for all brokers. Calls `add` with the field
-/// and the message of each error.
+/// Checks that the ports from `firstPort` on have room for all brokers, and do not include the gRPC
+/// bootstrap port. The name servers use `firstPort`, and each group gets the next `portsPerGroup`
+/// ports.
+///
+/// Calls `reject` with the field and the message of each error.
 fn check_ports(
     listener: &ListenerSpec,
     last_group: i32,
     replicas: i32,
-    mut add: impl FnMut(&str, String),
+    mut reject: impl FnMut(&str, String),
 ) {
-    let Some(first) = listener.first_port else {
+    let Some(first_port) = listener.first_port else {
         return;
     };
 
     let needed_ports = replicas * PORTS_PER_BROKER;
     if needed_ports > listener.ports_per_group {
-        add(
+        reject(
             "portsPerGroup",
             format!("must be {needed_ports} or more for groups of {replicas} brokers"),
         );
     }
 
-    let last = first + (last_group + 1) * listener.ports_per_group;
-    if last > i32::from(u16::MAX) {
-        add(
+    let last_port = first_port + (last_group + 1) * listener.ports_per_group;
+    if last_port > i32::from(u16::MAX) {
+        reject(
             "firstPort",
             format!(
-                "is too high: broker group {last_group} would have port {last}, and there is none above 65535"
+                "is too high: broker group {last_group} would have port {last_port}, and there is none above 65535"
             ),
         );
     }
 
     if listener
         .grpc_bootstrap_port
-        .is_some_and(|port| (first..=last).contains(&port))
+        .is_some_and(|port| (first_port..=last_port).contains(&port))
     {
-        add(
+        reject(
             "grpcBootstrapPort",
             format!(
-                "ports {first} to {last} belong to name servers and brokers: choose one below firstPort"
+                "ports {first_port} to {last_port} belong to name servers and brokers: choose one below firstPort"
             ),
         );
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{SpecFieldErrors, size_bytes};
 use crate::api::BrokerSpec;
 
-/// A server's memory budget is a quarter of its limit.
+/// The ratio of a server's memory limit to its memory budget.
 const LIMIT_PER_BUDGET: u64 = 4;
 const MIN_DEFAULT_LIMIT_MIB: u64 = 1_024;
 
@@ -32,7 +32,8 @@ pub(super) fn check(
 ) {
     let reserved: u64 = reserved_mib(config).iter().sum();
 
-    // Pools without their own resources share one path, so the map below reports it once.
+    // The memory limit of each pool that has one, with the path that sets it. Pools without their
+    // own resources all yield `spec.broker`, and the map below removes these duplicates.
     let limits = broker
         .pools_or_default()
         .into_iter()
@@ -46,9 +47,9 @@ pub(super) fn check(
         });
 
     for (path, limit) in BTreeMap::from_iter(limits) {
-        // Kubernetes treats a limit of 0 as no limit.
-        let too_small = 1..=u128::from(reserved) << 20;
-        if size_bytes(&limit).is_some_and(|bytes| too_small.contains(&bytes)) {
+        // A limit must exceed the reserved bytes. Kubernetes treats 0 as no limit, so 0 is allowed.
+        let too_small_bytes = 1..=u128::from(reserved) << 20;
+        if size_bytes(&limit).is_some_and(|bytes| too_small_bytes.contains(&bytes)) {
             problems.add(
                 format!("{path}.resources.limits.memory"),
                 format!(

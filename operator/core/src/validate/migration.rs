@@ -8,15 +8,17 @@ use super::{SpecFieldErrors, ValidatedBrokerSpec, check_rocketmq_name};
 use crate::api::{BrokerSpec, ClusterMode, MigrationSpec, RocketClusterSpec};
 use crate::names::group_name;
 
-/// Added to the ordinal of a slave while the old cluster has slaves with the small ids.
+/// Added to a slave's ordinal to get its `brokerId` during a migration, because the slaves of the
+/// old cluster still use the small ids.
 const SLAVE_ID_OFFSET: i64 = 100;
 
 /// How far the migration of a broker group has come.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum MigrationStage {
-    /// Like [`Self::Following`], but `takeOver` has named the group ever since it was created. Such
-    /// an entry may have been written for an earlier cluster, so it is ignored.
+    /// Like [`Self::Following`], but `takeOver` has named the group ever since the group was
+    /// created. Such an entry of `takeOver` may have been written for an earlier cluster, so it is
+    /// ignored.
     #[default]
     Created,
     /// All brokers of the group are slaves of the old master, which the operator has not changed.
@@ -55,6 +57,8 @@ impl ValidatedBrokerSpec {
                 .parse()
                 .ok()
         };
+
+        // Check the result, because `names` may give the group with that number another name.
         let group = listed.map(|(group, _)| group).or_else(numbered)?;
         (self.name(group) == name).then_some(group)
     }
@@ -105,7 +109,7 @@ pub(super) fn check(
 ) {
     const PATH: &str = "spec.bootstrap.migration";
     let broker = &spec.broker;
-    let names = check_names(broker, groups, problems);
+    let group_names = check_names(broker, groups, problems);
     let Some(migration) = spec.migration() else {
         return;
     };
@@ -122,7 +126,8 @@ pub(super) fn check(
         );
     }
 
-    let restores = broker
+    // These features do not work while the old brokers are part of the groups.
+    let restores_when_empty = broker
         .backup
         .as_ref()
         .is_some_and(|backup| backup.restore_when_empty);
@@ -132,7 +137,7 @@ pub(super) fn check(
         .is_some_and(|security| security.tls.is_some() || security.authentication.is_some());
     for (field, is_set) in [
         ("spec.broker.failover", broker.failover.is_some()),
-        ("spec.broker.backup.restoreWhenEmpty", restores),
+        ("spec.broker.backup.restoreWhenEmpty", restores_when_empty),
         ("spec.security", is_secured),
     ] {
         if is_set {
@@ -151,10 +156,11 @@ pub(super) fn check(
         );
     }
 
+    // `takeOver` may name only groups of this cluster.
     for name in migration
         .take_over
         .iter()
-        .filter(|name| !names.contains(*name))
+        .filter(|name| !group_names.contains(*name))
     {
         problems.add(
             format!("{PATH}.takeOver"),

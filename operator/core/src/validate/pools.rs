@@ -1,4 +1,5 @@
-//! `spec.broker.groups` and `spec.broker.pools`: which broker groups there are, and what each has.
+//! `spec.broker.groups` and `spec.broker.pools`: which broker groups there are, and to which pool
+//! each belongs.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -34,7 +35,8 @@ pub struct PoolPodSettings {
     pub placement: PoolPlacementSpec,
 }
 
-/// The fields of [`ValidatedBrokerSpec`] with the same names.
+/// The pools and their groups. The fields become those of [`ValidatedBrokerSpec`] with the same
+/// names.
 #[derive(Default)]
 pub(super) struct PoolLayout {
     pub(super) pools: Vec<Arc<BrokerPool>>,
@@ -90,6 +92,8 @@ fn scaled_groups(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> i32
     let broker = &cluster.spec.broker;
     let mode = cluster.spec.mode;
 
+    // With pools, `spec.broker.groups` is the count of the one pool that has none. So either the
+    // field is set and exactly one pool lacks a count, or it is unset and all pools have one.
     let pools_without_count = broker.pools.iter().filter(|pool| pool.groups.is_none());
     if !broker.pools.is_empty()
         && pools_without_count.count() != usize::from(broker.groups.is_some())
@@ -120,22 +124,22 @@ pub(super) fn check(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> 
     let pools = &mut layout.pools;
     let groups = &mut layout.groups;
 
-    for (index, spec) in broker.pools_or_default().into_iter().enumerate() {
+    for (index, pool_spec) in broker.pools_or_default().into_iter().enumerate() {
         let path = format!("spec.broker.pools[{index}]");
-        if pools.iter().any(|other| other.name == spec.name) {
-            problems.add(&path, format!("there is another pool {}", spec.name));
+        if pools.iter().any(|other| other.name == pool_spec.name) {
+            problems.add(&path, format!("there is another pool {}", pool_spec.name));
         }
-        if let Some(size) = &spec.storage.size {
+        if let Some(size) = &pool_spec.storage.size {
             check_size(&format!("{path}.storage"), size, problems);
         }
-        if spec.pod.affinity.is_some() && broker.pod.anti_affinity != AntiAffinity::default() {
+        if pool_spec.pod.affinity.is_some() && broker.pod.anti_affinity != AntiAffinity::default() {
             let sentence = "affinity replaces spec.broker.pod.antiAffinity: set only one of them";
             problems.add(format!("{path}.pod"), sentence);
         }
 
         // The pool's group numbers must be in range, and must not overlap with those of an earlier
         // pool.
-        let numbers = spec.numbers(scaled_count);
+        let numbers = pool_spec.numbers(scaled_count);
         if numbers.start < 0 || numbers.end > MAX_GROUPS {
             let sentence = format!("the numbers of broker groups are 0 to {}", MAX_GROUPS - 1);
             problems.add(path, sentence);
@@ -148,21 +152,23 @@ pub(super) fn check(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> 
             );
             problems.add(path, sentence);
         }
-        if spec.groups.is_none() {
+
+        // The pool without a count of its own is the one that `spec.broker.groups` scales.
+        if pool_spec.groups.is_none() {
             layout.scaled_groups = Some(numbers.clone());
         }
 
         let pool = Arc::new(BrokerPool {
-            name: spec.name,
-            first_group: spec.first_group,
-            size: spec.storage.size,
-            storage_class_name: spec
+            name: pool_spec.name,
+            first_group: pool_spec.first_group,
+            size: pool_spec.storage.size,
+            storage_class_name: pool_spec
                 .storage
                 .storage_class_name
                 .or_else(|| broker.storage.storage_class_name.clone()),
             pod_settings: PoolPodSettings {
-                resources: spec.resources,
-                placement: spec.pod,
+                resources: pool_spec.resources,
+                placement: pool_spec.pod,
             },
         });
         groups.extend(numbers.map(|group| (group, Arc::clone(&pool))));

@@ -8,10 +8,10 @@ use crate::names;
 /// The authentication and TLS settings of a cluster's servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SecuritySettings {
-    /// Whether there are users, and whether requests without one are refused.
+    /// Whether requests without a user are refused; `None` if the cluster has no users.
     pub authentication: Option<SecurityEnforcementMode>,
     /// The passwords with which the brokers sign their requests, if there are users.
-    pub signs: PasswordRotation,
+    pub password_rotation: PasswordRotation,
     pub tls: Option<ValidatedTlsSpec>,
     /// Clients need a certificate, too, if TLS is enforced.
     pub requires_client_certificates: bool,
@@ -22,9 +22,9 @@ pub struct SecuritySettings {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PasswordRotation {
     /// The generation with which brokers, console and operator sign.
-    pub with: i32,
-    /// Another generation that brokers accept, while some of them sign with it.
-    pub knows: Option<i32>,
+    pub signs_with: i32,
+    /// Another generation that brokers accept too, during a rotation.
+    pub also_accepts: Option<i32>,
 }
 
 impl Default for PasswordRotation {
@@ -34,8 +34,12 @@ impl Default for PasswordRotation {
 }
 
 impl PasswordRotation {
-    pub(crate) fn only(with: i32) -> Self {
-        Self { with, knows: None }
+    /// No rotation is in progress: brokers sign with this generation, and accept no other.
+    pub(crate) fn only(signs_with: i32) -> Self {
+        Self {
+            signs_with,
+            also_accepts: None,
+        }
     }
 }
 
@@ -48,7 +52,7 @@ pub struct ValidatedTlsSpec {
     /// other.
     pub extra_ca: Option<String>,
     /// Whether the server verifies the certificates of the other servers.
-    pub checks: bool,
+    pub verifies_peers: bool,
     /// Whether the server rejects clients without TLS.
     pub mode: SecurityEnforcementMode,
 }
@@ -61,12 +65,18 @@ impl ValidatedTlsSpec {
 }
 
 impl SecuritySettings {
-    /// The settings under names that never change, because fingerprints of them are stored. The
-    /// patterns have no `..`, so that a new field does not compile until it has a name here.
+    /// The settings as JSON, to compute a fingerprint from. Fingerprints are stored, so the JSON
+    /// keys must never change.
+    ///
+    /// The patterns have no `..`, so that a new field does not compile until it has a key here.
     pub(crate) fn fingerprint_fields(&self) -> Value {
         let Self {
             authentication,
-            signs: PasswordRotation { with, knows },
+            password_rotation:
+                PasswordRotation {
+                    signs_with,
+                    also_accepts,
+                },
             tls,
             requires_client_certificates,
         } = self;
@@ -74,15 +84,17 @@ impl SecuritySettings {
             let ValidatedTlsSpec {
                 secret,
                 extra_ca,
-                checks,
+                verifies_peers,
                 mode,
             } = tls;
-            json!({"secret": secret, "extraCa": extra_ca, "checksPeers": checks, "mode": mode})
+            json!({
+                "secret": secret, "extraCa": extra_ca, "checksPeers": verifies_peers, "mode": mode,
+            })
         });
 
         json!({
             "authentication": authentication,
-            "password": {"signsWith": with, "knows": knows},
+            "password": {"signsWith": signs_with, "knows": also_accepts},
             "tls": tls,
             "requireClientCertificates": requires_client_certificates,
         })
@@ -99,14 +111,14 @@ impl SecuritySettings {
                 .authentication
                 .as_ref()
                 .map(|authentication| authentication.mode),
-            signs: PasswordRotation::only(spec.brokers_password()),
+            password_rotation: PasswordRotation::only(spec.brokers_password()),
             tls: tls.map(|tls| ValidatedTlsSpec {
                 secret: tls
                     .secret_ref
                     .clone()
                     .map_or_else(|| names::tls_secret(cluster), |secret| secret.name),
                 extra_ca: None,
-                checks: true,
+                verifies_peers: true,
                 mode: tls.mode,
             }),
             requires_client_certificates: tls.is_some_and(|tls| tls.require_client_certificates),

@@ -7,11 +7,16 @@ use kube::ResourceExt as _;
 use crate::api::{RocketCluster, TenantSpec};
 use crate::names::internal_username;
 
-/// The invalid entries of `spec.tenants`, by their index, each with the reason.
+/// The invalid entries of `spec.tenants`, by their index, each with the reason. An entry is invalid
+/// if it names the cluster's own namespace, if its prefix covers a name that the cluster uses, or
+/// if it overlaps with another entry.
 pub(crate) fn conflicts(cluster: &RocketCluster) -> BTreeMap<usize, String> {
     let spec = &cluster.spec;
     let tenants = &cluster.spec.tenants;
-    // Brokers have topics with their own names and that of the cluster.
+
+    // Names that no prefix may cover. Brokers have topics named after the cluster and after each
+    // broker group. A prefix ends with a hyphen, so one numbered group name and one numbered name
+    // of the internal user stand for all the others.
     let reserved = [
         spec.cluster_name.clone().unwrap_or(cluster.name_any()),
         format!("{}-0", spec.broker.name_prefix),

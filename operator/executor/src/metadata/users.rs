@@ -8,12 +8,14 @@ use protocol::body::{AclInfo, PolicyInfo, UserInfo};
 
 const SUBJECT_PREFIX: &str = "User:";
 
-/// Reads the users with these names from a broker, including their permissions.
+/// Reads the users with these names from a broker, including their permissions. Users that the
+/// broker does not have are left out.
 pub(super) async fn read(
     admin: &AdminClient,
     broker: &str,
     names: &BTreeSet<String>,
 ) -> Result<BrokerMetadataTable> {
+    // Users and permissions are listed separately. The empty filters list all of them.
     let mut table = BrokerMetadataTable::new();
     for info in admin.users(broker, "").await? {
         if names.contains(&info.username) {
@@ -28,6 +30,7 @@ pub(super) async fn read(
         return Ok(table);
     }
 
+    // Add each ACL to the user that it names as its subject (`User:name`).
     for acl in admin.acls(broker, "", "").await? {
         let subject = acl.subject.as_deref().unwrap_or_default();
         let name = subject.strip_prefix(SUBJECT_PREFIX).unwrap_or(subject);
@@ -35,6 +38,8 @@ pub(super) async fn read(
             continue;
         };
 
+        // The operator manages only custom policies. Of a default policy it needs to know only that
+        // there is one, in order to delete it.
         for policy in acl.policies {
             if policy.policy_type.as_deref() == Some("Default") {
                 user.has_default_policy |= !policy.entries.is_empty();
@@ -47,11 +52,12 @@ pub(super) async fn read(
     Ok(table)
 }
 
-/// Creates or changes a user. New permissions are granted before old ones are revoked.
+/// Creates or changes a user. `before` is the user as the broker has it, or `None` for a new one.
+/// New permissions are granted before old ones are revoked.
 ///
-/// If the broker rejects the password or the new permissions, the quota is still set and the old
+/// If the broker refuses the password or the new permissions, the quota is still set and the old
 /// permissions are still revoked. Otherwise a tenant could keep rights that it is no longer allowed
-/// to have. The first rejection is returned at the end.
+/// to have. The first refusal is returned at the end.
 pub(super) async fn write(
     admin: &AdminClient,
     broker: &str,
@@ -65,12 +71,14 @@ pub(super) async fn write(
     let mut refusal = None;
     // A new user is updated too, because Apache's brokers ignore the status when they create one.
     if before.is_none_or(|before| before.info != after.info) {
-        // Without the field, the broker would keep a quota that is to be removed.
+        // Always send a quota, even an empty one. If the field were absent, the broker would keep a
+        // quota that is to be removed.
         let mut info = UserInfo {
             quota: Some(after.info.quota.unwrap_or_default()),
             ..after.info.clone()
         };
         if is_refused(admin.update_user(broker, &info).await, &mut refusal)? {
+            // The password may be the reason, so set the other fields without it.
             info.password = None;
             admin.update_user(broker, &info).await?;
         }
@@ -80,8 +88,8 @@ pub(super) async fn write(
     refusal.map_or(Ok(()), Err)
 }
 
-/// Grants a user's new permissions, and then revokes the obsolete ones. If the broker rejects the
-/// grant, that error is stored in `refusal`, unless it already holds an earlier one.
+/// Grants a user's new permissions, and then revokes the obsolete ones. If the broker refuses the
+/// grant, that error is stored in `refusal`, unless `refusal` already holds an earlier one.
 async fn write_permissions(
     admin: &AdminClient,
     broker: &str,
@@ -93,12 +101,14 @@ async fn write_permissions(
     let new_entries = &after.permissions;
     let mut old_entries = before.map_or(&[][..], |before| &before.permissions);
 
-    // A default policy can only be deleted together with all other permissions of the user.
+    // A default policy can only be deleted together with all other permissions of the user. All new
+    // entries then have to be granted again.
     if before.is_some_and(|before| before.has_default_policy) && !after.has_default_policy {
         admin.revoke(broker, &subject, None).await?;
         old_entries = &[];
     }
 
+    // Grant the new and changed entries. Each replaces the old entry for the same resource.
     let added_entries: Vec<_> = new_entries
         .iter()
         .filter(|e| !old_entries.contains(e))
@@ -116,13 +126,16 @@ async fn write_permissions(
         is_granted = !is_refused(admin.grant(broker, &acl).await, refusal)?;
     }
 
+    // Revoke the obsolete entries. A revocation names only a resource, so after a successful grant
+    // it must spare every resource that has a new entry.
     for entry in old_entries {
         let is_kept = if is_granted {
             new_entries
                 .iter()
                 .any(|other| other.resource == entry.resource)
         } else {
-            // Denials are kept, because a rejected entry may have been meant to replace one.
+            // The grant was refused, so the broker still has the old entries. Keep the unchanged
+            // ones. Keep denials too, because a refused entry may have been meant to replace one.
             new_entries.contains(entry) || entry.decision == "Deny"
         };
         if !is_kept {
@@ -134,8 +147,8 @@ async fn write_permissions(
     Ok(())
 }
 
-/// Returns whether the broker rejected a request, and stores the rejection in `first_refusal` if
-/// that is still empty. Other errors are propagated.
+/// Returns whether the broker refused a request, and stores the refusal in `first_refusal` if that
+/// is still empty. Other errors are propagated.
 fn is_refused(result: Result<()>, first_refusal: &mut Option<AdminError>) -> Result<bool> {
     match result {
         Err(refusal @ AdminError::Refused { .. }) => {

@@ -103,8 +103,8 @@ pub async fn reconcile(
     let backup = match &object.0 {
         Ok(backup) => backup,
         Err(backup) => {
-            // The status of a completed backup is never rewritten, so this report would never be
-            // cleared.
+            // Do not report this for a completed backup. Its status is never written again, so the
+            // report would stay even after the object becomes readable.
             if backup.status["phase"] != serde_json::json!(BackupPhase::Completed) {
                 unreadable::report(&shared.context, &object).await;
             }
@@ -121,6 +121,8 @@ pub async fn reconcile(
     Ok(action)
 }
 
+/// Advances a backup by one step: polls the sidecar of each broker group, and writes the combined
+/// progress to the status. A completed backup only waits until it expires.
 async fn reconcile_backup(
     backup: &RocketBackup,
     shared: &BackupReconcileContext,
@@ -135,14 +137,15 @@ async fn reconcile_backup(
         return expire(context, backup, &old_status).await;
     }
 
+    // Find the pod to back up in each group. If that is not possible yet, say why in the status.
     let namespace = backup.namespace().unwrap_or_default();
     let clusters: Api<DeserializeGuard<RocketCluster>> =
         Api::namespaced(context.client.clone(), &namespace);
-    let name = &backup.spec.cluster_ref.name;
+    let cluster_name = &backup.spec.cluster_ref.name;
     let cluster = clusters
-        .get_opt(name)
+        .get_opt(cluster_name)
         .await
-        .during(|| format!("read the RocketCluster {name}"))?;
+        .during(|| format!("read the RocketCluster {cluster_name}"))?;
     let targets = match find_targets(backup, cluster) {
         Ok(targets) => targets,
         Err(reason) => {
@@ -152,6 +155,7 @@ async fn reconcile_backup(
         }
     };
 
+    // The first request to a sidecar starts its backup, and later ones return the progress.
     let polls = futures::stream::iter(targets)
         .map(|target| poll_group(shared, backup, &namespace, &old_status, target));
     let results: Vec<_> = polls.buffered(IN_FLIGHT).collect().await;
@@ -205,7 +209,8 @@ async fn poll_group(
     Ok((target, progress))
 }
 
-/// Asks the sidecar of `target` to make the backup, and returns its progress.
+/// Asks the sidecar of `target` to make the backup, and returns its progress. If the group has no
+/// pod to ask, or the request fails, the backup stays pending and is requested again later.
 async fn request_backup(
     shared: &BackupReconcileContext,
     backup: &RocketBackup,
@@ -213,7 +218,7 @@ async fn request_backup(
     target: &BackupSourcePod,
 ) -> Result<BackupProgress, Error> {
     let Some(name) = &target.pod else {
-        return Ok(BackupProgress::Waits(None));
+        return Ok(BackupProgress::Pending(None));
     };
 
     let pods: Api<Pod> = Api::namespaced(shared.context.client.clone(), namespace);
@@ -222,7 +227,7 @@ async fn request_backup(
         .await
         .during(|| format!("read the pod {name}"))?;
     let Some(ip) = pod.and_then(|pod| pod.status?.pod_ip) else {
-        return Ok(BackupProgress::Waits(Some(
+        return Ok(BackupProgress::Pending(Some(
             "the pod is not running".to_owned(),
         )));
     };
@@ -241,7 +246,7 @@ async fn request_backup(
         .agents
         .request_backup(&host_port(&ip, BACKUP_PORT), &request)
         .await;
-    Ok(response.unwrap_or_else(|why| BackupProgress::Waits(Some(why.to_string()))))
+    Ok(response.unwrap_or_else(|why| BackupProgress::Pending(Some(why.to_string()))))
 }
 
 /// Deletes the RocketBackup once the brokers no longer keep its data.

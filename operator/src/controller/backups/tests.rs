@@ -37,7 +37,7 @@ impl BackupAgentClient for FakeBackupAgents {
                 bytes: 1 << 20,
             }
         } else {
-            BackupProgress::Waits(None)
+            BackupProgress::Pending(None)
         })
     }
 }

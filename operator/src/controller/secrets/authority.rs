@@ -40,7 +40,8 @@ impl SecretReconciler<'_> {
     }
 
     /// Creates or updates the servers' TLS Secret `name` to match the CA's Secret, and returns its
-    /// content. Returns `None` if the cluster is paused and either Secret does not exist.
+    /// content. The CA is created too if it is missing. Returns `None` if the cluster is paused and
+    /// either Secret does not exist.
     pub(super) async fn own_certificate(&self, name: &str) -> Result<Option<SecretData>, Error> {
         let cluster = &self.validated.name;
         let now_seconds = now().0.as_second();
@@ -56,7 +57,8 @@ impl SecretReconciler<'_> {
             security::issue_certificate(self.validated, ca, now_seconds).map_err(to_error)
         };
 
-        // If both the old CA's key and the servers' certificate are lost, the renewal cannot wait.
+        // The servers need a new certificate, but the key of the signing CA is lost. A renewal
+        // normally waits until all servers trust the new CA; here the new CA has to sign at once.
         if !authority::can_sign(&ca)
             && !self.validated.paused
             && read(&self.api, name).await?.is_none()
@@ -69,6 +71,8 @@ impl SecretReconciler<'_> {
             self.report(step).await;
         }
 
+        // Create the servers' Secret if it is missing. An existing one is updated only if the
+        // operator has created it, and the cluster is not paused.
         let Some(current) = self.ensure(name, TLS, || issue(&ca)).await? else {
             return Ok(None);
         };
@@ -76,12 +80,16 @@ impl SecretReconciler<'_> {
             return Ok(Some(current));
         }
 
+        // If the CA's Secret was deleted or replaced, the servers do not trust the CA in it. Move
+        // them to that CA with the steps of a renewal.
         if let Some(adopted) = authority::adopt(&ca, &current, now_seconds) {
             self.change(&ca_secret, &adopted).await?;
             self.report(CaRenewalStep::TrustNew).await;
             ca = adopted;
         }
 
+        // Issue a new certificate if the current one expires soon, is from another CA, or lacks the
+        // name of a listener. Always update the trusted CAs.
         let mut desired = current.clone();
         let can_keep_certificate = is_current(&ca, &current, now_seconds)
             && security::covers_listeners(self.validated, &current);
@@ -97,7 +105,8 @@ impl SecretReconciler<'_> {
         Ok(Some(desired))
     }
 
-    /// Takes the next step of a renewal if it is due, and if all servers are ready for it.
+    /// Takes the next step of a CA renewal if it is due, and if all servers are ready for it. The
+    /// steps are: trust the new CA, sign with it, and drop the old CA.
     pub(super) async fn renew_authority(
         &self,
         identity: &OperatorClientCredentials,
@@ -105,13 +114,16 @@ impl SecretReconciler<'_> {
     ) -> Result<(), Error> {
         let namespace = &self.validated.namespace;
         let cluster = &self.validated.name;
-        let name = names::tls_secret(cluster);
+        let tls_secret = names::tls_secret(cluster);
         let ca_secret = names::ca_secret(cluster);
 
-        // Other changes of the TLS settings have to finish first.
+        // Renew only while the servers use the operator's own Secret, verify their peers, and are
+        // not moving between Secrets. Other changes of the TLS settings have to finish first.
         let is_settled = effective_security(self.validated, observed)
             .tls
-            .is_some_and(|tls| tls.secret == name && tls.checks && tls.extra_ca.is_none());
+            .is_some_and(|tls| {
+                tls.secret == tls_secret && tls.verifies_peers && tls.extra_ca.is_none()
+            });
         if !is_settled || self.validated.paused {
             return Ok(());
         }
@@ -123,21 +135,26 @@ impl SecretReconciler<'_> {
         let now_seconds = now().0.as_second();
         let (step, due_at) = CaRenewalStep::next(&ca, expires(&ca).unwrap_or(0), spec);
         let wait_seconds = u64::try_from(due_at - now_seconds).unwrap_or(0);
-        if wait_seconds > MAX_AGE.as_secs() || !self.is_ours(&name).await? {
+
+        // A step that is due after the cached snapshot expires needs no attention yet: this
+        // function runs again when the objects are read again.
+        if wait_seconds > MAX_AGE.as_secs() || !self.is_ours(&tls_secret).await? {
             return Ok(());
         }
 
-        // No watch reports that a step is due, so the next reconcile must not use the cached
-        // snapshot.
+        // The step is due soon, and no watch will report when. Drop the cached snapshot, so that
+        // the next reconcile gets here again.
         self.context.snapshots.invalidate(namespace, cluster);
 
-        // If the servers' Secret has just changed, an earlier write had failed, and the Secret has
-        // only now caught up with the last step.
+        // Wait until the step is due. Also wait if this reconcile has changed the servers' Secret:
+        // it may only now have caught up with the previous step, which the servers have to load
+        // first.
         if wait_seconds > 0 || self.has_changed_certificate.load(Ordering::Relaxed) {
             return Ok(());
         }
 
-        // Take the step only if all servers already accept a certificate from its result.
+        // Try the step out: issue a certificate from the renewed CA, and connect to every server
+        // with it. If one cannot be reached, it has not loaded the previous step yet.
         let to_error = |error: rcgen::Error| unusable(&ca_secret, &error);
         let renewed = step
             .apply(cluster, &ca, spec, now_seconds)
@@ -162,9 +179,10 @@ impl SecretReconciler<'_> {
             return Ok(());
         }
 
+        // Store the renewed CA, and update the servers' Secret from it.
         self.change(&ca_secret, &renewed).await?;
         self.report(step).await;
-        self.own_certificate(&name).await.map(drop)
+        self.own_certificate(&tls_secret).await.map(drop)
     }
 
     /// Returns a ready pod whose server cannot be reached with the `trial` credentials. The kubelet

@@ -27,7 +27,8 @@ pub(super) struct MetadataSetKey {
 
 /// Kind, namespace and name of an object.
 type ObjectKey = (MetadataResourceKind, String, String);
-/// The name of an object in RocketMQ, and its [`DesiredMetadata::id`].
+/// The name of an object in RocketMQ, and its [`DesiredMetadata::id`]. The name comes first, so
+/// that objects with the same name are adjacent in a sorted map.
 type RowKey = (String, (String, String));
 
 #[derive(Default)]
@@ -59,7 +60,9 @@ impl MetadataIndex {
         is_listed(None).or_else(|| is_listed(Some(namespace.to_owned()))) == Some(false)
     }
 
-    /// Stores an object, or removes it if `new` is `None`. Returns the sets that have changed.
+    /// Stores an object, or removes it if `new` is `None`. `new` is the object's set and its
+    /// declaration. Marks its old and new RocketMQ names as changed, and returns the sets that
+    /// contain them.
     fn put(
         &mut self,
         object: ObjectKey,
@@ -73,12 +76,13 @@ impl MetadataIndex {
             return Vec::new();
         }
 
-        // The old entry may be in another set, or have another name.
+        // Remove the old entry first, because it may be in another set, or have another name.
         let mut changed_sets = Vec::new();
         if let Some((key, name)) = self.places.remove(&object) {
             let set = self.sets.entry(key.clone()).or_default();
-            set.objects
-                .remove(&(name.clone(), (object.1.clone(), object.2.clone())));
+            let (_, namespace, object_name) = &object;
+            let id = (namespace.clone(), object_name.clone());
+            set.objects.remove(&(name.clone(), id));
             set.changed.insert(name);
             changed_sets.push(key);
         }
@@ -128,8 +132,8 @@ impl MetadataObjectCache {
     /// Returns the objects with these RocketMQ names, or all objects if `names` is `None`. Returns
     /// `None` if there is no watch.
     ///
-    /// A tenant's objects are left out until its initial list is complete, so that it does not
-    /// block other tenants.
+    /// The objects in a tenant's namespace are left out until the watch of that namespace has
+    /// listed all of them. Waiting for that list instead would let one tenant block the others.
     pub(super) fn objects(
         &self,
         key: &MetadataSetKey,
@@ -150,6 +154,7 @@ impl MetadataObjectCache {
             return Some(set.objects.values().filter(is_listed).cloned().collect());
         };
 
+        // The rows are sorted by name, so each name has one contiguous range.
         let named_objects = names.iter().flat_map(|name| {
             let rows = set.objects.range((name.clone(), Default::default())..);
             rows.map(|(_, object)| object)
@@ -197,8 +202,10 @@ impl MetadataObjectCache {
     }
 
     /// Replaces the cached status `from` of an object by `to`, so that the operator's own write is
-    /// not seen as a change when the watch reports it. Returns false if the cached object has
-    /// changed since `object` was read.
+    /// not seen as a change when the watch reports it.
+    ///
+    /// Returns false if the cached object has changed or disappeared since `object` was read.
+    /// Without a watch nothing is cached, and the result is true.
     pub(super) fn replace_status(
         &self,
         key: &MetadataSetKey,
@@ -284,11 +291,12 @@ impl MetadataCacheWriter {
         }
     }
 
-    /// Completes a list, and removes the objects that were deleted while the watch was interrupted.
-    /// Returns the sets that need a reconcile.
+    /// Completes a list, which a watch delivers when it starts and after each interruption. Removes
+    /// the cached objects that the list lacks, because they were deleted in the meantime. Returns
+    /// the sets that need a reconcile.
     fn finish_list(&mut self, index: &mut MetadataIndex) -> Vec<MetadataSetKey> {
         let listed = std::mem::take(&mut self.listed);
-        let covers = |kind: MetadataResourceKind, namespace: &String| {
+        let is_watched = |kind: MetadataResourceKind, namespace: &String| {
             kind == self.kind
                 && self
                     .namespace
@@ -299,35 +307,41 @@ impl MetadataCacheWriter {
         let deleted: Vec<ObjectKey> = index
             .places
             .keys()
-            .filter(|object| covers(object.0, &object.1) && !listed.contains(*object))
+            .filter(|object| is_watched(object.0, &object.1) && !listed.contains(*object))
             .cloned()
             .collect();
         for object in deleted {
             index.put(object, None);
         }
 
+        // The flag in `watches` says whether the watch has delivered a list before.
         let watch = (self.kind, self.namespace.clone());
         let is_initial_list = index.watches.insert(watch, true) == Some(false);
         if is_initial_list {
-            // If these are a tenant's objects, the passes so far have left them out.
+            // Passes leave a tenant's objects out until the first list of their namespace is
+            // complete. Mark the listed objects as changed, so that the next pass examines them.
             for (key, name) in listed.iter().filter_map(|object| index.places.get(object)) {
                 let set = index.sets.entry(key.clone()).or_default();
                 set.changed.insert(name.clone());
             }
         }
 
+        // Reconcile the clusters in the watched namespace, and those elsewhere whose tenants'
+        // objects have changed.
         index
             .sets
             .iter()
-            .filter(|(key, set)| covers(key.kind, &key.namespace) || !set.changed.is_empty())
+            .filter(|(key, set)| is_watched(key.kind, &key.namespace) || !set.changed.is_empty())
             .map(|(key, _)| key.clone())
             .collect()
     }
 }
 
-/// Returns the set of an object and what the object declares, or its [`topics::placeholder`] if it
-/// cannot be read. Returns `None` if it has neither. Also returns `None` for an object that is
-/// being deleted, which is treated as if it were already gone.
+/// Returns the set of an object and what the object declares. An unreadable object declares its
+/// [`topics::placeholder`].
+///
+/// Returns `None` if an object is too unreadable even for a placeholder. Also returns `None` for an
+/// object that is being deleted, which is treated as if it were already gone.
 pub(super) fn declared<K: KubeMetadataResource>(
     object: &DeserializeGuard<K>,
 ) -> Option<(MetadataSetKey, DesiredMetadata)> {

@@ -19,11 +19,13 @@ use crate::controller::metadata_record::first_claims;
 use crate::controller::reference;
 use crate::error::Error;
 
-/// Returns those of `deletions` that fresh lists from the API server confirm. The cluster's
-/// namespace is listed, and so is the namespace of each tenant that claims one of the names.
+/// Returns the `deletions` whose objects are really gone, according to fresh lists from the API
+/// server. The cluster's namespace is listed, and so is the namespace of each tenant that claims
+/// one of the names.
 ///
-/// `planned_from` are the objects from which the deletions were planned. A watch may not have
-/// reported the latest objects yet.
+/// The deletions were planned from the objects in `planned_from`, which come from a watch that may
+/// lag. If a list has a new or changed object that the plan has not seen, the deletion of its name
+/// is dropped.
 pub(super) async fn confirmed<K: KubeMetadataResource>(
     context: &ReconcileContext,
     key: &MetadataSetKey,
@@ -41,34 +43,39 @@ pub(super) async fn confirmed<K: KubeMetadataResource>(
         .map(|d| (&d.uid, d.generation))
         .collect();
 
-    // Returns the names of the listed objects that the plan has not seen. Returns `None` if an
-    // object cannot be identified, because it could have any name.
-    let unknown_names = |listed: ListedMetadataResources| {
-        let unknown = listed
+    // Returns the RocketMQ names of the listed objects that the plan has not seen. Returns `None`,
+    // which confirms no deletion, if an object cannot be identified and so could have any name.
+    let unseen_names = |listed: ListedMetadataResources| {
+        let unseen = listed
             .declared
             .iter()
             .filter(|object| !known_versions.contains(&(&object.uid, object.generation)));
-        (!listed.some_unidentified).then(|| unknown.map(|object| object.name.clone()).collect())
+        (!listed.some_unidentified).then(|| unseen.map(|object| object.name.clone()).collect())
     };
-    let is_gone = |planned: &PlannedMetadataDeletion, unknown: &Option<BTreeSet<String>>| {
-        unknown
+
+    // An account such as `billing@2` belongs to the object named by its first part.
+    let is_gone = |planned: &PlannedMetadataDeletion, unseen: &Option<BTreeSet<String>>| {
+        unseen
             .as_ref()
             .is_some_and(|names| !names.contains(accounts::split(&planned.name).0))
     };
 
-    let unknown = unknown_names(list_resources::<K>(context, key, Some(&key.namespace)).await?);
-    deletions.retain(|planned| is_gone(planned, &unknown));
+    // Check all deletions against the cluster's own namespace.
+    let unseen = unseen_names(list_resources::<K>(context, key, Some(&key.namespace)).await?);
+    deletions.retain(|planned| is_gone(planned, &unseen));
 
+    // Check the names that a tenant claims against that tenant's namespace too. If it is not
+    // watched or cannot be listed, its deletions are not confirmed.
     let tenant_of = |planned: &PlannedMetadataDeletion| {
         claims
             .get(accounts::split(&planned.name).0)
             .map(|claim| &claim.namespace)
     };
     for namespace in BTreeSet::from_iter(deletions.iter().filter_map(tenant_of)) {
-        let mut unknown = None;
+        let mut unseen = None;
         if context.namespaces.is_empty() || context.namespaces.contains(namespace) {
             match list_resources::<K>(context, key, Some(namespace)).await {
-                Ok(listed) => unknown = unknown_names(listed),
+                Ok(listed) => unseen = unseen_names(listed),
                 // One tenant's failure must not block the other tenants.
                 Err(error) => {
                     tracing::warn!(namespace, %error, "cannot list the tenant's objects, so its deletions are postponed")
@@ -76,7 +83,7 @@ pub(super) async fn confirmed<K: KubeMetadataResource>(
             }
         }
         deletions
-            .retain(|planned| tenant_of(planned) != Some(namespace) || is_gone(planned, &unknown));
+            .retain(|planned| tenant_of(planned) != Some(namespace) || is_gone(planned, &unseen));
     }
     Ok(deletions)
 }
@@ -95,8 +102,11 @@ pub(super) async fn has_kept_volumes(
     Ok(claims.into_keys().any(is_removed))
 }
 
-/// Deletes a topic, consumer group or user whose object is gone. The brokers come before the name
-/// servers, because a broker that still has a topic would register it again.
+/// Deletes a topic, consumer group or user whose object is gone, and publishes an event. Fails if
+/// some broker group could not be queried, so that the deletion is tried again.
+///
+/// The brokers come before the name servers, because a broker that still has a topic would register
+/// it again.
 pub(super) async fn delete(
     shared: &MetadataReconcileContext,
     cluster: &RocketCluster,
@@ -110,10 +120,11 @@ pub(super) async fn delete(
             shared.brokers.delete(address, kind, name).await?;
         }
     }
-    if !deletion.everywhere {
+    if !deletion.all_groups_answered {
         anyhow::bail!("not every broker group has a master that answers");
     }
 
+    // No broker has the name any more, so its routes can be deleted.
     let name_servers = cluster
         .status
         .as_ref()

@@ -92,6 +92,9 @@ pub async fn run(
     concurrency: u16,
     shutdown: CancellationToken,
 ) {
+    // Each scope has its own controller, but a tenant's object may refer to a cluster in another
+    // scope. Give each controller an inbox, to which the watches of the other scopes forward such
+    // changes. A single controller for all namespaces needs no sender.
     let mut senders = HashMap::new();
     let mut inboxes = Vec::new();
     for scope in scopes(namespaces) {
@@ -158,7 +161,8 @@ fn route(
     stream::select(kept, stream::poll_fn(move |task| inbox.poll_recv(task)))
 }
 
-/// Runs the controller of one namespace, or of all, until `shutdown` is cancelled.
+/// Runs the controller of one namespace, or of all, until `shutdown` is cancelled. A cluster is
+/// reconciled when it changes, and when `changes` names it.
 async fn controller(
     shared: Arc<MetadataReconcileContext>,
     namespace: Option<&str>,
@@ -185,6 +189,8 @@ async fn controller(
             async move {
                 use kube::runtime::controller::Error;
                 match result {
+                    // Objects refer to a cluster that does not exist. No reconcile runs for it, so
+                    // their status is written here.
                     Err(Error::ObjectNotFound(cluster)) => {
                         let namespace = cluster.namespace.clone().unwrap_or_default();
                         let reported = report_missing_cluster(&shared, &namespace, &cluster.name).await;
@@ -225,8 +231,9 @@ fn watch<K: KubeMetadataResource>(
         })
 }
 
-/// Yields the clusters whose metadata record somebody has deleted. Only a full pass recreates the
-/// record, and that must happen before a broker loses its topics.
+/// Yields the clusters whose metadata record somebody has deleted, and requests a full pass for
+/// them. Only a full pass recreates the record, and it needs the topics in the brokers to do so, so
+/// it must run before a broker loses them.
 fn watch_records(
     context: &Arc<ReconcileContext>,
     namespace: Option<&str>,
@@ -310,8 +317,8 @@ pub async fn reconcile(
 
     let interval = match &object.0 {
         Ok(cluster) => reconcile_metadata(cluster, blocked_reason(cluster), &shared).await?,
-        // The fields that this operator knows are enough to tell the cluster's objects why they
-        // wait.
+        // The cluster cannot be read, so its objects are only told why they wait. Parse it
+        // leniently for that, ignoring the fields that this operator does not know.
         Err(unreadable) => {
             let partial_object = json!({"metadata": unreadable.metadata, "spec": unreadable.spec});
             let Ok(cluster) = serde_json::from_value(partial_object) else {
@@ -333,13 +340,16 @@ pub async fn reconcile(
     Ok(Action::requeue(interval))
 }
 
-/// Runs a pass for each kind, or only reports `blocker`. Returns the time until the next reconcile.
+/// Runs a pass over the users, the topics and the consumer groups of a cluster. With a `blocker`,
+/// the passes change nothing in the brokers, and only report it in each object's status. Returns
+/// the time until the next reconcile.
 async fn reconcile_metadata(
     cluster: &RocketCluster,
     blocker: Option<MetadataReconcileBlocker>,
     shared: &MetadataReconcileContext,
 ) -> Result<Duration, Error> {
-    // Objects whose cluster is gone get their status when the next reconcile does not find it.
+    // Skip a cluster that is being deleted. Once it is gone, `report_missing_cluster` writes the
+    // status of its objects.
     if cluster.metadata.deletion_timestamp.is_some() {
         return Ok(RESYNC_INTERVAL);
     }
@@ -352,11 +362,12 @@ async fn reconcile_metadata(
     let client = context.clients.client(&namespace, &name);
     let needs_client = has_users || security.is_some_and(|security| security.tls.is_some());
 
-    // The RocketCluster controller reads the Secrets and creates the client. It may not have done
-    // so yet if the operator has just started.
+    // With users or TLS, the brokers require the client that the RocketCluster controller creates
+    // from the Secrets. If the operator has just started, wait for that client.
     if blocker.is_none() && client.is_none() && needs_client {
         return Ok(REQUEUE_INTERVAL);
     }
+
     let shared = &MetadataReconcileContext {
         context: Arc::clone(context),
         brokers: match client {
@@ -383,8 +394,10 @@ async fn reconcile_metadata(
     Ok(user_interval.min(topic_interval).min(group_interval))
 }
 
-/// Reports `blocker` in the status of these objects. While a cluster is paused or hibernated, a
-/// status that is up to date is kept. Returns the same names as [`write_statuses`].
+/// Reports `blocker` in the status of these objects. If the user has stopped the cluster, for
+/// example by pausing it, an object keeps a final status that matches its spec.
+///
+/// Returns the RocketMQ names of the tenants' objects whose status could not be written.
 async fn report_blocked<K: KubeMetadataResource>(
     context: &ReconcileContext,
     key: &MetadataSetKey,
@@ -438,7 +451,8 @@ struct ListedMetadataResources {
     some_unidentified: bool,
 }
 
-/// Lists the current objects of one namespace, or of all namespaces, from the API server.
+/// Lists the objects of the set `key` in one namespace, or in all namespaces, from the API server,
+/// page by page.
 async fn list_resources<K: KubeMetadataResource>(
     context: &ReconcileContext,
     key: &MetadataSetKey,
@@ -455,6 +469,9 @@ async fn list_resources<K: KubeMetadataResource>(
             .during(|| format!("list {}", K::plural(&())))?;
         for object in &page.items {
             let declared = cache::declared(object);
+
+            // Unless the object is being deleted, no declaration means that it cannot be
+            // identified. It might declare a name that is about to be deleted.
             if declared.is_none() && object.meta().deletion_timestamp.is_none() {
                 let kind = K::KIND.resource();
                 let name = object.name_any();
@@ -534,13 +551,15 @@ fn masters(status: &RocketClusterStatus) -> BTreeMap<&str, Result<&str, String>>
 /// Writes the statuses that have changed, several at a time.
 ///
 /// A failed write for a tenant's object must not block the others, so it is not an error. The
-/// RocketMQ names of such objects are returned.
+/// RocketMQ names of such objects are returned, so that they are retried.
 async fn write_statuses<K: KubeMetadataResource>(
     context: &ReconcileContext,
     key: &MetadataSetKey,
     mut statuses: Vec<(&DesiredMetadata, MetadataResourceStatus)>,
 ) -> Result<BTreeSet<String>, Error> {
     let mut failed_names = BTreeSet::new();
+
+    // A placeholder stands for an unreadable object, whose status is written by its watch.
     statuses.retain(|(object, status)| {
         !object.is_placeholder && object.status.as_ref() != Some(status)
     });
@@ -550,7 +569,8 @@ async fn write_statuses<K: KubeMetadataResource>(
         for (object, status) in chunk {
             writes.push(write_status::<K>(context, key, object, status));
         }
-        // All writes run to completion, because the cache already has their statuses.
+        // Let all writes finish even if one fails. Each has already put its status into the cache,
+        // and has to undo that if it fails.
         for ((object, _), result) in chunk.iter().zip(future::join_all(writes).await) {
             match result {
                 Err(error) if object.is_tenant => {
@@ -573,16 +593,19 @@ async fn write_status<K: KubeMetadataResource>(
 ) -> Result<(), Error> {
     let cache = &context.metadata;
     let before = object.status.as_ref();
-    // An object that has changed meanwhile gets its status from the next reconcile.
+    // Update the cache first, so that the watch event for this write is not seen as a change. If
+    // the object has changed meanwhile, the next reconcile writes its status instead.
     if !cache.replace_status(key, object, before, Some(status)) {
         return Ok(());
     }
 
+    // If the write fails, put the old status back into the cache.
     let result = patch::<K>(context, &object.namespace, &object.object, status).await;
     if result.is_err() {
         cache.replace_status(key, object, Some(status), before);
     }
 
+    // Warn only when the object was not stalled before. `None` means that it has been deleted.
     if let Some(updated_object) = result?
         && let Some(stalled) = status.stalled()
         && before.and_then(MetadataResourceStatus::stalled).is_none()
@@ -627,7 +650,8 @@ async fn report_missing_for_kind<K: KubeMetadataResource>(
     let (tenant_objects, local_objects): (Vec<_>, Vec<_>) =
         declared.into_iter().partition(|d| d.is_tenant);
 
-    // Tenants are not told whether the cluster exists.
+    // Tenants must not learn whether the cluster exists, so they get the same status as without a
+    // grant.
     report_blocked::<K>(
         context,
         &key,

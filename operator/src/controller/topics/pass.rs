@@ -48,14 +48,15 @@ struct ClusterView {
     generation: Option<i64>,
     blocker: Option<MetadataReconcileBlocker>,
     masters: Vec<(String, Result<String, String>)>,
-    leaving: Option<String>,
+    /// The broker group that is being removed, if any.
+    leaving_group: Option<String>,
 }
 
 /// The state that a pass leaves for the next one.
 pub(super) struct MetadataCheckpoint {
     view: ClusterView,
     /// When the last full pass started.
-    full_pass: Instant,
+    full_pass_at: Instant,
     /// The versions of the brokers' tables before the last full pass.
     versions: Option<MetadataTableVersions>,
     /// The RocketMQ names for which work remains.
@@ -95,11 +96,16 @@ impl<'a> MetadataPass<'a> {
             masters: masters
                 .map(|(name, master)| ((*name).to_owned(), master.clone().map(str::to_owned)))
                 .collect(),
-            leaving: status.and_then(|status| Some(status.scale_in.as_ref()?.group.clone())),
+            leaving_group: status.and_then(|status| Some(status.scale_in.as_ref()?.group.clone())),
         }
     }
 
-    /// Reconciles one kind, or only reports `blocker`. Returns the time until the next pass.
+    /// Runs one pass over the objects of kind `K`, or only reports `blocker` in their status.
+    /// Returns the time until the next pass.
+    ///
+    /// If the previous pass has left a valid checkpoint, only the changed names are examined.
+    /// Otherwise this is a *full pass* over all objects. When the checkpoint is *due*, the brokers'
+    /// tables are also checked for changes, and the names with unfinished work are retried.
     pub(super) async fn run<K: KubeMetadataResource>(
         &mut self,
         blocker: Option<&MetadataReconcileBlocker>,
@@ -118,13 +124,13 @@ impl<'a> MetadataPass<'a> {
         let (mut names, stored_checkpoint) = cache.take_changes(&key);
         let is_burst = names.len() >= BURST_SIZE;
 
-        // Without a valid checkpoint, this is a full pass. Any changed user causes one, because
-        // brokers send all users at once anyway, and a user's accounts have other names than the
-        // user.
+        // Discard the checkpoint if the cluster has changed, if the last full pass is too long ago,
+        // or if any user has changed. Users always get a full pass, because brokers send all users
+        // at once anyway, and a user's accounts have other names than the user.
         let has_changed_users = K::KIND == MetadataResourceKind::User && !names.is_empty();
         let mut last_checkpoint = stored_checkpoint.filter(|checkpoint| {
             checkpoint.view == view
-                && started_at < checkpoint.full_pass + FULL_PASS_INTERVAL
+                && started_at < checkpoint.full_pass_at + FULL_PASS_INTERVAL
                 && !has_changed_users
         });
 
@@ -141,23 +147,30 @@ impl<'a> MetadataPass<'a> {
                 current_versions.is_some() && current_versions == last_checkpoint.versions
             });
         }
+
+        // A checkpoint that is due and still valid adds its unfinished names to this pass.
         if is_due && let Some(last_checkpoint) = &mut last_checkpoint {
             names.append(&mut last_checkpoint.pending);
         }
 
+        // A scope of `None` means a full pass.
         let scope = last_checkpoint.is_some().then_some(&names);
         let declared = objects::<K>(context, &key, scope).await?;
-        let is_empty = declared.is_empty() && !cache.has_objects(&key);
+        let has_no_objects = declared.is_empty() && !cache.has_objects(&key);
         let mut pending = self
             .reconcile_or_report::<K>(&key, declared, scope, blocker)
             .await?;
+
+        // Unfinished names that this pass has not examined remain pending.
         if let Some(last_checkpoint) = &last_checkpoint {
             pending.extend(last_checkpoint.pending.difference(&names).cloned());
         }
 
+        // Decide when the new checkpoint is due. Even without objects, the cluster's initial user
+        // has to be checked now and then.
         let interval = if !pending.is_empty() {
             STALLED_REQUEUE_INTERVAL
-        } else if !is_empty {
+        } else if !has_no_objects {
             RESYNC_INTERVAL
         } else if K::KIND == MetadataResourceKind::User && blocker.is_none() {
             INITIAL_USER_RESYNC_INTERVAL
@@ -165,33 +178,36 @@ impl<'a> MetadataPass<'a> {
             EMPTY_RESYNC_INTERVAL
         };
         let mut due = started_at + interval;
-        // An earlier deadline is kept, so that frequent changes cannot postpone the comparison
-        // forever.
+        // If the old checkpoint was not due yet, keep its deadline. Otherwise frequent changes
+        // could postpone the comparison of the tables forever.
         if !is_due && let Some(last_checkpoint) = &last_checkpoint {
             due = due.min(last_checkpoint.due);
         }
 
-        let (full_pass, versions) = match last_checkpoint {
-            Some(last_checkpoint) => (last_checkpoint.full_pass, last_checkpoint.versions),
+        // Only a full pass renews the time and the table versions in the checkpoint.
+        let (full_pass_at, versions) = match last_checkpoint {
+            Some(last_checkpoint) => (last_checkpoint.full_pass_at, last_checkpoint.versions),
             None => (started_at, current_versions),
         };
         let checkpoint = MetadataCheckpoint {
             view,
-            full_pass,
+            full_pass_at,
             versions,
             pending,
             due,
         };
         cache.set_checkpoint(&key, checkpoint);
 
+        // During a burst, let more changes accumulate, so that the brokers get few, large requests.
         if is_burst {
             tokio::time::sleep_until(started_at + BURST_PASS_TIME).await;
         }
         Ok(due - started_at)
     }
 
-    /// Reconciles the objects `declared` of `scope`, or only reports why they are blocked. Returns
-    /// the names for which work remains.
+    /// Reconciles the objects in `declared`, or only reports why they are blocked. They are the
+    /// objects with the names in `scope`, or all objects if it is `None`. Returns the names for
+    /// which work remains.
     async fn reconcile_or_report<K: KubeMetadataResource>(
         &mut self,
         key: &MetadataSetKey,
@@ -206,11 +222,11 @@ impl<'a> MetadataPass<'a> {
         }
 
         // Namespaces without a grant learn nothing about the cluster, not even that it is paused.
-        let (granted, strangers): (Vec<_>, Vec<_>) = declared
+        let (granted, ungranted): (Vec<_>, Vec<_>) = declared
             .into_iter()
             .partition(|object| tenants::has_grant(self.cluster, object));
         let no_grant = tenants::no_grant(&key.namespace, &key.cluster);
-        let mut pending = report_blocked::<K>(context, key, &strangers, &no_grant).await?;
+        let mut pending = report_blocked::<K>(context, key, &ungranted, &no_grant).await?;
 
         if let Some(blocker) = blocker {
             pending.extend(report_blocked::<K>(context, key, &granted, blocker).await?);
@@ -220,8 +236,9 @@ impl<'a> MetadataPass<'a> {
         Ok(pending)
     }
 
-    /// Puts `whenDeleted: Retain` into effect even though the cluster is blocked. This has to
-    /// happen before a status reports that setting.
+    /// Puts `whenDeleted: Retain` into effect even though the cluster is blocked, by removing the
+    /// notes that would delete these names. This has to happen before a status reports that
+    /// setting, because the user may then delete the object.
     async fn cancel_deletions(
         &self,
         kind: MetadataResourceKind,
@@ -258,12 +275,17 @@ impl<'a> MetadataPass<'a> {
         let cluster = self.cluster;
         let kind = K::KIND;
         let context = &*shared.context;
+
+        // The record holds the *notes* (names to delete once their objects are gone), the tenants'
+        // claims on names, and the placements of ordered topics.
         let mut record = match self.record.take() {
             Some(record) => record,
             None => MetadataRecord::read(context, cluster).await?,
         };
 
-        // Restrict the objects of tenants to what their grants allow.
+        // Take the part of the record that this pass may change, and restrict the objects of
+        // tenants to what their grants allow. `refused` gets the objects that are not allowed at
+        // all.
         let all_recorded = record.names_mut(kind);
         self.tenants
             .withdraw(kind, &mut all_recorded.claims, &mut all_recorded.notes);
@@ -272,7 +294,8 @@ impl<'a> MetadataPass<'a> {
             .tenants
             .admit(kind, &mut declared, &mut recorded.claims);
 
-        // Accounts without an object are planned like the others, but get no status.
+        // Some accounts have no object, such as the initial user. Append them after the first
+        // `object_count` entries: they are planned like the others, but get no status.
         let mut users = UserAccounts::default();
         if kind == MetadataResourceKind::User {
             users = UserAccounts::prepare(shared, cluster, &mut declared).await?;
@@ -280,6 +303,7 @@ impl<'a> MetadataPass<'a> {
         let object_count = declared.len();
         declared.append(&mut users.without_object);
 
+        // Read the brokers, and update the recorded placements and claims from what they have.
         let names = names_to_read(kind, &declared, &recorded, &users, scope);
         let mut brokers = read_brokers(shared, cluster, kind, &declared, &names).await;
         match kind {
@@ -295,7 +319,8 @@ impl<'a> MetadataPass<'a> {
             MetadataResourceKind::ConsumerGroup => {}
         }
 
-        // The plan's notes have to be recorded before any broker is changed.
+        // Plan, and write the record before any broker is changed. Otherwise a crash could leave a
+        // name in the brokers without the note that later deletes it.
         let plan = topics::plan(kind, &declared, &brokers, &recorded.notes);
         recorded.notes = plan.notes;
         record.names_mut(kind).extend(recorded);
@@ -306,6 +331,7 @@ impl<'a> MetadataPass<'a> {
         }
         record.write(context, cluster).await?;
 
+        // Create and change rows in the brokers.
         let failures = apply_changes(
             &*shared.brokers,
             kind,
@@ -316,27 +342,31 @@ impl<'a> MetadataPass<'a> {
         .await;
         let mut pending: BTreeSet<String> = failures.keys().map(|(_, name)| name.clone()).collect();
 
-        let updated = record.names_mut(kind);
+        // Delete the names whose objects are gone, release the claims that are no longer used, and
+        // record both.
+        let updated_names = record.names_mut(kind);
         let planned_from = [&declared[..], &refused];
         self.delete::<K>(
             key,
             plan.deletions,
             planned_from,
-            updated,
+            updated_names,
             &mut brokers,
             &mut pending,
         )
         .await?;
         tenants::release(
-            &mut updated.claims,
+            &mut updated_names.claims,
             &names,
             &declared,
-            &updated.notes,
+            &updated_names.notes,
             &brokers,
         );
         record.write(context, cluster).await?;
         self.record = Some(record);
 
+        // Write the statuses. A name stays pending if its object may still become ready, or if its
+        // status could not be written.
         let statuses = self
             .build_statuses::<K>(
                 &declared,
@@ -357,7 +387,10 @@ impl<'a> MetadataPass<'a> {
     }
 
     /// Executes the planned deletions that the API server confirms, and removes their names from
-    /// `recorded`, `brokers` and `pending`. The names of the others are added to `pending`.
+    /// `recorded`, `brokers` and `pending`. The names of unconfirmed or failed deletions are added
+    /// to `pending`.
+    ///
+    /// `planned_from` are the admitted and the refused objects that the plan has seen.
     async fn delete<K: KubeMetadataResource>(
         &self,
         key: &MetadataSetKey,
@@ -369,14 +402,18 @@ impl<'a> MetadataPass<'a> {
     ) -> Result<(), Error> {
         let context = &*self.shared.context;
 
-        // A removed group that is added again with its old volumes would bring a deleted user back,
-        // so the notes are kept as long as such volumes exist.
+        // A removed group that is added again with its old volumes would bring a deleted user back.
+        // As long as such volumes exist, keep the user's note, so that the user would be deleted
+        // again.
         let keeps_notes = K::KIND == MetadataResourceKind::User
             && !deletions.is_empty()
             && deletion::has_kept_volumes(context, self.cluster).await?;
         if keeps_notes {
+            // If no broker has the user, only the note is left, so there is nothing to do.
             deletions.retain(|planned| !planned.brokers.is_empty());
         }
+
+        // Each name is pending until its deletion has succeeded.
         pending.extend(deletions.iter().map(|planned| planned.name.clone()));
 
         let confirmed =
@@ -405,8 +442,8 @@ impl<'a> MetadataPass<'a> {
     /// Returns the new status of each object, and completes the Secrets of the users that are
     /// ready.
     ///
-    /// Only the first `object_count` entries of `declared` have objects. `refused` are the objects
-    /// of tenants that were not admitted.
+    /// Only the first `object_count` entries of `declared` have objects, and so get a status.
+    /// `refused` are the objects of tenants that were not admitted.
     async fn build_statuses<'o, K: KubeMetadataResource>(
         &self,
         declared: &'o [DesiredMetadata],
@@ -423,7 +460,8 @@ impl<'a> MetadataPass<'a> {
             topics::status(K::KIND, object, owners, brokers, failures, &time)
         };
 
-        // The status of a refused object does not reveal whether somebody else owns the name.
+        // A refused object gets its status as if no name had an owner, so that its tenant does not
+        // learn whether somebody else uses the name.
         let no_owners = BTreeMap::new();
         let mut statuses = Vec::from_iter(
             refused
@@ -434,6 +472,8 @@ impl<'a> MetadataPass<'a> {
         for object in &declared[..object_count] {
             let mut status = status_of(object, &owners);
             if status.is_ready() {
+                // This does nothing except for users. If a user's Secret cannot be written, the
+                // status reports that problem instead of being ready.
                 let result = users.publish(context, object, &mut status).await;
                 if result.is_err() {
                     let mut failed_object = object.clone();
@@ -486,7 +526,8 @@ fn check_accounts(
         .superseded
         .retain(|name| !foreign_names.contains(accounts::split(name).0));
 
-    // A restore may have lost the note about a superseded account, or brought the account back.
+    // Note every superseded account that a broker still has. A restore may have lost its note, or
+    // brought the account back.
     for table in brokers.iter().flat_map(|broker| &broker.table) {
         let leftovers = users
             .superseded
@@ -496,8 +537,8 @@ fn check_accounts(
     }
 }
 
-/// Reads the rows with these names from each broker group. If `names` is empty, no broker is
-/// queried.
+/// Reads the rows with these names from each broker group in the cluster's status, and marks the
+/// group that is being removed. If `names` is empty, no broker is queried.
 async fn read_brokers(
     shared: &MetadataReconcileContext,
     cluster: &RocketCluster,
@@ -518,8 +559,9 @@ async fn read_brokers(
         .map(|(name, master)| read_group(&*shared.brokers, kind, name, master, declared, names));
     let mut brokers = future::join_all(requests).await;
 
-    // The generation alone is not enough: after a failed reconcile, the status has the new
-    // generation, but still the old groups.
+    // The list of groups is outdated if the status does not reflect the spec yet. Comparing
+    // generations is not enough: after a failed reconcile, the status has the new generation, but
+    // still the old groups.
     let lacks_a_group = cluster
         .spec
         .broker
@@ -529,7 +571,7 @@ async fn read_brokers(
     let is_outdated = status.observed_generation != cluster.metadata.generation || lacks_a_group;
     for broker in &mut brokers {
         broker.is_outdated = is_outdated;
-        broker.leaves = status
+        broker.is_leaving = status
             .scale_in
             .as_ref()
             .is_some_and(|row| row.group == broker.name);

@@ -63,16 +63,22 @@ impl UserSecret {
         }
     }
 
+    /// The password generation of the account in this Secret.
+    fn generation(&self) -> i32 {
+        accounts::split(&self.data[USERNAME]).1
+    }
+
     /// Returns the user's current account if this Secret holds an older one, whose password may
     /// have been revoked.
     fn successor<'a>(&self, user: &'a DesiredMetadata) -> Option<&'a str> {
         let current = user.credentials()?.username.as_str();
-        (accounts::split(current).1 > accounts::split(&self.data[USERNAME]).1).then_some(current)
+        let (_, current_generation) = accounts::split(current);
+        (current_generation > self.generation()).then_some(current)
     }
 
     /// Whether the spec asks for a newer password generation than this Secret has.
     fn lacks_renewal(&self, user: &DesiredMetadata) -> bool {
-        user.options.renewal.generation > accounts::split(&self.data[USERNAME]).1
+        user.options.renewal.generation > self.generation()
     }
 
     /// Replaces the Secret's content. Fails if the Secret has changed since it was read.
@@ -171,6 +177,9 @@ pub(super) struct UserAccounts {
 
 impl UserAccounts {
     /// Gives `users` the names and passwords of their accounts, and creates the missing Secrets.
+    ///
+    /// Each password renewal creates a new account, so the user `billing` may be renamed to
+    /// `billing@2` here.
     pub(super) async fn prepare(
         shared: &MetadataReconcileContext,
         cluster: &RocketCluster,
@@ -203,6 +212,8 @@ impl UserAccounts {
             }
         }
 
+        // Rename every object to its current account, including duplicates, so that objects with
+        // the same name still conflict.
         for user in users {
             if let Some(account) = current_accounts.get(&user.name) {
                 user.name.clone_from(account);
@@ -211,8 +222,10 @@ impl UserAccounts {
         Ok(user_accounts)
     }
 
-    /// Loads and updates the Secret of a user, and adds the user's accounts. Returns the name of
-    /// the current account.
+    /// Loads and updates the Secret of a user, sets the user's password from it, and records the
+    /// user's earlier accounts. Returns the name of the current account.
+    ///
+    /// A problem with a Secret is normally stored in `user.problem`, and is not an error.
     async fn add(
         &mut self,
         reconciler: &UserSecretReconciler<'_>,
@@ -222,7 +235,8 @@ impl UserAccounts {
         let origin = note_problem(user, origin_result)?.unwrap_or(PasswordOrigin::Unavailable);
         let load_result = reconciler.load(user, &origin).await;
         let Some(mut secret) = note_problem(user, load_result)?.flatten() else {
-            // Without a usable Secret, the user's accounts stay as they are.
+            // Without a usable Secret, the user keeps the current and the previous account that its
+            // status records.
             let applied_account = user.credentials().map(|credentials| &credentials.username);
             let account = applied_account.unwrap_or(&user.name).clone();
             let previous = user.previous_account(&account, &now());
@@ -231,12 +245,16 @@ impl UserAccounts {
             return Ok(account);
         };
 
+        // A pending renewal has a new account that is not in the Secret yet. The brokers get that
+        // account first.
         let update_result = reconciler.update(user, &mut secret, &origin).await;
         let renewal = note_problem(user, update_result)?.flatten();
         let data = renewal.as_ref().unwrap_or(&secret.data);
         let account = data[USERNAME].clone();
         user.set_password(&data[PASSWORD]);
 
+        // The previous account stays valid during the overlap. While a renewal is pending, that is
+        // the account that is still in the Secret.
         let previous = match renewal {
             Some(_) => Some(secret.data[USERNAME].clone()),
             None => user.previous_account(&account, &now()),
@@ -280,8 +298,10 @@ impl UserAccounts {
     }
 }
 
-/// Stores an error in `user.problem` and returns `None`, so that the other users can proceed. This
-/// applies to errors that only a person can resolve, and to any error in a tenant's namespace.
+/// Returns the value of a successful `result`. If it is an error that concerns only this user,
+/// stores the error in `user.problem` and returns `None`, so that the other users can proceed.
+///
+/// That applies to errors that only a person can resolve, and to any error in a tenant's namespace.
 /// Other errors are propagated.
 pub(super) fn note_problem<T>(
     user: &mut DesiredMetadata,
@@ -359,8 +379,11 @@ impl UserSecretReconciler<'_> {
         )
     }
 
-    /// Finds out where the password of a user comes from. If the Secret or its key is missing, this
-    /// also sets `user.problem`.
+    /// Finds out where the password of a user comes from: it is generated, or provided in the
+    /// Secret that `passwordSecretRef` names.
+    ///
+    /// If that Secret or its key is missing, sets `user.problem` and returns `Unavailable`. An
+    /// invalid password is an error.
     async fn password_origin(&self, user: &mut DesiredMetadata) -> Result<PasswordOrigin, Error> {
         let Some(PasswordSecretReference { name, key }) = &user.password_secret else {
             return Ok(PasswordOrigin::Generated);
@@ -372,15 +395,17 @@ impl UserSecretReconciler<'_> {
             format!("{name}/{key}"),
         );
 
-        // During a renewal the cache is bypassed, because the renewal must get the latest password.
+        // Use the cache only if the user's account already has the password generation that the
+        // spec asks for. A renewal must get the latest password.
         let generation = user.options.renewal.generation;
-        let is_settled = user
+        let has_current_generation = user
             .credentials()
             .is_some_and(|credentials| accounts::split(&credentials.username).1 >= generation);
-        if is_settled && let Some(cached) = cache.get(&cache_key) {
+        if has_current_generation && let Some(cached) = cache.get(&cache_key) {
             return Ok(PasswordOrigin::Provided(cached.data[key].clone()));
         }
 
+        // Read the Secret, and cache only the key with the password.
         let complaint = match self.get(&user.namespace, name).await? {
             Some(live_secret) => {
                 let mut secret = UserSecret::new(cache_key, &user.namespace, &live_secret);
@@ -403,6 +428,8 @@ impl UserSecretReconciler<'_> {
 
     /// Returns the Secret that the operator writes for a user, after creating it if it does not
     /// exist. Returns `None` if it would have to be created, but there is no password for it.
+    ///
+    /// Fails if the Secret holds another user's account, or one that a renewal has replaced.
     async fn load(
         &self,
         user: &DesiredMetadata,
@@ -412,8 +439,8 @@ impl UserSecretReconciler<'_> {
         let name = user.secret.clone().unwrap_or_default();
         let key = (user.uid.clone().unwrap_or_default(), name.clone());
 
-        // During a renewal the cache is bypassed, so that a password that has reached the Secret in
-        // the meantime is not replaced.
+        // Bypass the cache if its copy is older than the spec or the status. A renewal may have
+        // reached the real Secret in the meantime, and must not be repeated with another password.
         let is_current = |s: &UserSecret| !s.lacks_renewal(user) && s.successor(user).is_none();
         if let Some(cached) = context.passwords.get(&key).filter(is_current) {
             return Ok(Some(cached));
@@ -423,6 +450,7 @@ impl UserSecretReconciler<'_> {
             return Ok(None);
         };
 
+        // The Secret must name an account of this user, of any generation.
         let username = secret.data.get(USERNAME);
         let generation = username.map_or(1, |account| accounts::split(account).1);
         security::check_user_named(&accounts::name(&user.name, generation), &secret.data)
@@ -437,8 +465,10 @@ impl UserSecretReconciler<'_> {
     }
 
     /// Reads the Secret of a user from the API server. Creates it if it is missing, and replaces
-    /// its content if it is left over from a deleted user. Returns `None` if there is no password
-    /// for that.
+    /// its content if it is left over from a deleted user. Returns `None` if either is needed but
+    /// no password is available.
+    ///
+    /// Fails if the Secret exists and the operator has not created it.
     async fn read_or_create(
         &self,
         user: &DesiredMetadata,
@@ -453,6 +483,8 @@ impl UserSecretReconciler<'_> {
                 return Ok(None);
             };
             secrets::create(&self.api(namespace), metadata, secrets::BASIC, data).await?;
+
+            // Read it back, to get its resource version.
             let created = self.get(namespace, &name).await?.unwrap_or_default();
             return Ok(Some(UserSecret::new(key, namespace, &created)));
         };
@@ -492,7 +524,8 @@ impl UserSecretReconciler<'_> {
         }))
     }
 
-    /// Builds a new Secret for a user. Returns `None` if there is no password for it.
+    /// Builds the metadata and the content of a new Secret for a user. Returns `None` if no
+    /// password is available.
     async fn build(
         &self,
         user: &DesiredMetadata,
@@ -521,11 +554,13 @@ impl UserSecretReconciler<'_> {
             ..ObjectMeta::default()
         };
 
-        // If somebody has deleted the Secret, applications still use the password that the brokers
-        // have, so it is recovered from them. This is done only for an account that this object has
-        // itself put on all brokers, as its status shows.
+        // If the status records an account, this object had a Secret before, and somebody has
+        // deleted it. Applications still use the old password, so recover it from the brokers. Only
+        // the status can show that the account belongs to this object, so no other account is
+        // recovered.
         if let Some(credentials) = user.credentials() {
-            let recovered = self.password(&credentials.username).await.map_err(|why| {
+            let recovery_result = self.recover_password(&credentials.username).await;
+            let recovered = recovery_result.map_err(|why| {
                 let problem = format!(
                     "it was deleted, and its password cannot be recovered from any broker: {why}"
                 );
@@ -535,13 +570,16 @@ impl UserSecretReconciler<'_> {
             data.extend(recovered.map(|password| (PASSWORD.to_owned(), password)));
         }
 
-        // `update` reports why a certificate is missing.
+        // A certificate that cannot be issued is ignored here, because `update` runs next and
+        // reports it.
         self.add_connection(user, &mut data).ok();
         Ok(Some((metadata, data)))
     }
 
-    /// Brings a Secret up to date. Returns the name and password of a renewal that has to reach the
-    /// brokers before the Secret.
+    /// Brings the password, addresses and certificates in a user's Secret up to date.
+    ///
+    /// If the spec asks for a renewal with an overlap, returns the new account's name and password
+    /// instead of writing them. They have to reach the brokers before the Secret.
     async fn update(
         &self,
         user: &mut DesiredMetadata,
@@ -552,24 +590,28 @@ impl UserSecretReconciler<'_> {
         let mut data = secret.data.clone();
         let mut renewal = None;
 
-        match (origin, secret.lacks_renewal(user)) {
+        let needs_renewal = secret.lacks_renewal(user);
+        match (origin, needs_renewal) {
+            // A renewal with the same password would revoke nothing.
             (PasswordOrigin::Provided(password), true) if *password == data[PASSWORD] => {
                 let message = "spec.passwordRenewal waits for another password in the Secret of spec.passwordSecretRef";
                 user.problem = Some(MetadataProblem::WaitsForSecret(message.to_owned()));
             }
             (_, true) => renewal = origin.new_account(user)?,
+            // Without a renewal, a provided password replaces that of the current account.
             (PasswordOrigin::Provided(password), false) => {
                 data.insert(PASSWORD.to_owned(), password.clone());
             }
             (_, false) => {}
         }
 
-        // Without an overlap period, the old password is revoked at once, so the Secret does not
-        // wait for brokers that are unavailable.
+        // Without an overlap period, the old password is revoked at once. Write the new one to the
+        // Secret now, instead of waiting until every broker has it.
         if !user.options.has_overlap() {
             data.extend(renewal.take().into_iter().flatten());
         }
 
+        // Write the other changes even if no certificate can be issued, and report that afterwards.
         let certificate_result = self.add_connection(user, &mut data);
         if data != secret.data {
             let context = &*self.shared.context;
@@ -587,7 +629,8 @@ impl UserSecretReconciler<'_> {
         let now_seconds = now().0.as_second();
         data.extend(security::binding(self.cluster.status.as_ref()));
 
-        let issued = match &self.ca {
+        // Remove, keep or issue the client certificate.
+        let certificate_result = match &self.ca {
             _ if !user.options.client_certificate => {
                 data.remove(CERTIFICATE);
                 data.remove(PRIVATE_KEY);
@@ -595,26 +638,28 @@ impl UserSecretReconciler<'_> {
             }
             Some(ca) if secrets::is_current(ca, data, now_seconds) => Ok(()),
             Some(ca) => security::issue_client_certificate(&cluster, &user.name, ca, now_seconds)
-                .map(|issued| data.extend(issued))
+                .map(|certificate| data.extend(certificate))
                 .map_err(|error| format!("the CA cannot sign a client certificate: {error}")),
             None => Err(format!(
                 "spec.clientCertificate needs the operator's own CA: remove it, or give the RocketCluster {cluster} spec.security.tls without secretRef"
             )),
         };
 
-        // While the servers move to another TLS Secret, clients trust what the operator trusts.
+        // Clients trust our own CAs and those that the operator's client trusts. The latter include
+        // the CAs of both Secrets while the servers move to another TLS Secret.
         let cas_in_use = self.shared.context.clients.trust(&self.namespace, &cluster);
         let own_cas = self.ca.as_ref().map(authority::trust_bundle);
         match security::merge_bundles(own_cas.into_iter().chain(cas_in_use)) {
             Some(trusted) => data.insert(CA_CERTIFICATE.to_owned(), trusted),
             None => data.remove(CA_CERTIFICATE),
         };
-        issued
+        certificate_result
     }
 
-    /// Returns the password that the brokers have for an account. It is an error if none of them
-    /// has returned one and some could not be queried.
-    async fn password(&self, account: &str) -> Result<Option<String>, String> {
+    /// Asks each master in turn for the password of an account, and returns the first one found.
+    /// Returns `None` if all masters have answered and none has it, and an error if one that might
+    /// have it could not be queried.
+    async fn recover_password(&self, account: &str) -> Result<Option<String>, String> {
         let status = self.cluster.status.clone().unwrap_or_default();
         let names = BTreeSet::from([account.to_owned()]);
         let mut last_failure = None;
@@ -632,10 +677,11 @@ impl UserSecretReconciler<'_> {
 
             match table {
                 Ok(rows) => {
-                    let password_field = rows.get(account).and_then(|password_field| {
-                        password_field.as_user()?.info.password.as_deref()
-                    });
-                    // A restore leaves a password empty if it cannot decrypt it.
+                    let password_field = rows
+                        .get(account)
+                        .and_then(|row| row.as_user()?.info.password.as_deref());
+                    // Skip an empty password, which a restore leaves if it cannot decrypt the real
+                    // one.
                     if let Some(password) = password_field.filter(|password| !password.is_empty()) {
                         return Ok(Some(password.to_owned()));
                     }

@@ -1,5 +1,5 @@
-//! Load from clients that speak gRPC (5.x). Each connection is a client of its own. It does not use
-//! TLS, so the broker's cost is that of its own work.
+//! Load from clients that speak gRPC (5.x). Each connection is a client of its own. The connections
+//! do not use TLS, so the broker's CPU time does not include encryption.
 
 mod pubsub;
 
@@ -24,7 +24,8 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use crate::load::{
-    BenchLoadReport, BenchWorkload, BenchWorkloadKind, DRAIN, LoadGeneratorStats, cpu_of, report,
+    BenchLoadReport, BenchWorkload, BenchWorkloadKind, DRAIN_TIMEOUT, LoadGeneratorStats, cpu_of,
+    report,
 };
 use crate::process;
 
@@ -33,10 +34,10 @@ use crate::process;
 const WINDOW: u32 = 16 << 20;
 /// The length of the prefix of each gRPC message, which holds a compression flag and the message's
 /// length.
-const PREFIX: usize = 5;
+const PREFIX_LEN: usize = 5;
 /// The long-polling timeout. Upstream's proxy rejects a receive with less than a few seconds.
-const POLL: Duration = Duration::from_secs(10);
-const INVISIBLE: Duration = Duration::from_mins(1);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(10);
+const INVISIBLE_TIME: Duration = Duration::from_mins(1);
 
 /// The state that all workers share.
 struct SharedGrpcBenchState {
@@ -119,7 +120,8 @@ async fn measure(
         limit_reached: Notify::new(),
     });
 
-    // No worker starts before all clients are connected: its messages would not be counted.
+    // Start the workers only when all clients are connected. Otherwise the first workers would run
+    // before the warm-up, and their messages would not be counted.
     let mut tasks: JoinSet<_> = connect_workers(load, address, kind)
         .await?
         .into_iter()
@@ -142,7 +144,8 @@ async fn measure(
         .map(|(after, before)| after - before);
     let stats = std::mem::replace(&mut *shared.stats.lock(), LoadGeneratorStats::new()?);
 
-    // Stop the workers. A timeout is no error, because a long poll may still be waiting.
+    // Stop the workers, and return their errors. It is no error if they do not stop in time,
+    // because a long poll may still be waiting.
     shared.stopped.store(true, Ordering::Relaxed);
     let join_workers = async {
         while let Some(worker_result) = tasks.join_next().await {
@@ -150,7 +153,7 @@ async fn measure(
         }
         Ok::<_, anyhow::Error>(())
     };
-    if let Ok(result) = tokio::time::timeout(DRAIN, join_workers).await {
+    if let Ok(result) = tokio::time::timeout(DRAIN_TIMEOUT, join_workers).await {
         result?;
     }
 
@@ -168,6 +171,8 @@ struct GrpcBenchWorker {
 }
 
 impl GrpcBenchWorker {
+    /// Sends or receives in a loop until `shared.stopped` is set, and records each result in the
+    /// shared statistics. Fails only on an HTTP/2 error.
     async fn run(
         self,
         kind: GrpcBenchWorkloadKind,
@@ -178,13 +183,15 @@ impl GrpcBenchWorker {
             GrpcBenchWorkloadKind::Receive { .. } => Bytes::new(),
         };
 
-        let mut number = self.first_message_number;
+        let mut message_number = self.first_message_number;
         while !shared.stopped.load(Ordering::Relaxed) {
             let started_at = Instant::now();
             let result = match kind {
                 GrpcBenchWorkloadKind::Send { .. } => {
-                    let labels = ("TagA".to_owned(), Vec::new());
-                    let send = self.client.send(&self.topic, number, labels, body.clone());
+                    let tag_and_keys = ("TagA".to_owned(), Vec::new());
+                    let send =
+                        self.client
+                            .send(&self.topic, message_number, tag_and_keys, body.clone());
                     send.await.map(|()| 1)
                 }
                 GrpcBenchWorkloadKind::Receive {
@@ -192,9 +199,10 @@ impl GrpcBenchWorker {
                     acks_per_call,
                 } => self.receive(count, acks_per_call).await,
             };
-            number += self.message_number_step;
+            message_number += self.message_number_step;
 
-            // Without its connection, a client would fail again and again without a pause.
+            // An HTTP/2 error means that the connection is lost. Stop the worker, because every
+            // further call would fail at once.
             if let Err(error) = &result
                 && error.is::<h2::Error>()
             {
@@ -211,7 +219,8 @@ impl GrpcBenchWorker {
         Ok(())
     }
 
-    /// Receives messages and acknowledges them, with all calls in flight at once.
+    /// Receives up to `count` messages and acknowledges them, with all acknowledgement calls in
+    /// flight at once. Returns the number of messages.
     async fn receive(&self, count: u32, acks_per_call: usize) -> Result<u64> {
         let group = &self.consumer_group;
         let topic = &self.topic;
@@ -251,8 +260,8 @@ fn receive_request(group: &str, topic: &str, batch_size: i32) -> ReceiveMessageR
         }),
         filter_expression: Some(match_all_filter()),
         batch_size,
-        invisible_duration: Some(INVISIBLE.into()),
-        long_polling_timeout: Some(POLL.into()),
+        invisible_duration: Some(INVISIBLE_TIME.into()),
+        long_polling_timeout: Some(LONG_POLL_TIMEOUT.into()),
         ..ReceiveMessageRequest::default()
     }
 }
@@ -287,7 +296,7 @@ fn consumer_settings(client_type: i32, group: &str, topics: &[String]) -> Settin
         subscription: Some(Subscription {
             group: Some(Resource::named(group)),
             subscriptions: topics.iter().map(entry).collect(),
-            long_polling_timeout: Some(POLL.into()),
+            long_polling_timeout: Some(LONG_POLL_TIMEOUT.into()),
             ..Subscription::default()
         }),
         ..Settings::default()
@@ -369,6 +378,7 @@ impl GrpcBenchClient {
         let (response, mut request_stream) = requests.send_request(self.request(method)?, false)?;
         request_stream.send_data(with_prefix(message)?, true)?;
 
+        // gRPC reports a failure in the trailers, or in the headers if the response has no body.
         let response = response.await?;
         let header_failure = failure_reason(response.headers());
         let mut body = response.into_body();
@@ -434,8 +444,8 @@ impl GrpcBenchClient {
         ensure_ok(responses.first().and_then(|first| first.status.as_ref()))
     }
 
-    /// Reports the client's settings, and leaves the telemetry stream open. Upstream's proxy
-    /// requires this before any other call.
+    /// Reports the client's settings on a telemetry stream, and leaves the stream open. Upstream's
+    /// proxy requires the settings before any other call.
     async fn start(&self, settings: Settings) -> Result<()> {
         let report = TelemetryCommand {
             settings: Some(settings),
@@ -477,7 +487,7 @@ fn failure_reason(headers: &http::HeaderMap) -> Option<String> {
 
 fn with_prefix(message: &impl prost::Message) -> Result<Bytes> {
     let length = message.encoded_len();
-    let mut bytes = BytesMut::with_capacity(PREFIX + length);
+    let mut bytes = BytesMut::with_capacity(PREFIX_LEN + length);
     bytes.put_u8(0);
     bytes.put_u32(u32::try_from(length)?);
     message.encode(&mut bytes)?;
@@ -486,15 +496,15 @@ fn with_prefix(message: &impl prost::Message) -> Result<Bytes> {
 
 /// Removes and decodes the first message in `bytes`, if it is complete.
 fn take<A: prost::Message + Default>(bytes: &mut BytesMut) -> Result<Option<A>> {
-    let Some([compressed, length @ ..]) = bytes.first_chunk::<PREFIX>() else {
+    let Some([compressed, length @ ..]) = bytes.first_chunk::<PREFIX_LEN>() else {
         return Ok(None);
     };
     ensure!(*compressed == 0, "the response is compressed");
     let length = u32::from_be_bytes(*length) as usize;
-    if bytes.len() < PREFIX + length {
+    if bytes.len() < PREFIX_LEN + length {
         return Ok(None);
     }
-    bytes.advance(PREFIX);
+    bytes.advance(PREFIX_LEN);
     Ok(Some(A::decode(bytes.split_to(length))?))
 }
 

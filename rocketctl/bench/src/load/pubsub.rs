@@ -1,8 +1,8 @@
 //! Producers and waiting consumers at the same time, as applications use a broker.
 //!
 //! Each send goes to a random queue, with a key and a tag. Every consumer group has a long poll on
-//! every queue, and commits its offset with each pull, as Java's push consumer does. Without a rate,
-//! the next send follows when the last one is acknowledged and delivered.
+//! every queue, and commits its offset with each pull, as Java's push consumer does. Without a
+//! fixed rate, the next message is sent when the previous one is acknowledged and delivered.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -13,8 +13,8 @@ use protocol::request_code::{GET_MAX_OFFSET, PULL_MESSAGE, SEND_MESSAGE_V2};
 use rustix::event::epoll;
 
 use super::{
-    BenchLoadReport, BenchWorkload, BenchWorkloadKind, DRAIN, LoadGeneratorStats, NO_MATCH,
-    QUEUE_END, SendSchedule, TICK, cpu_of, pace, report, timespec, unix_ms,
+    BenchLoadReport, BenchWorkload, BenchWorkloadKind, DRAIN_TIMEOUT, LoadGeneratorStats, NO_MATCH,
+    QUEUE_END, SendSchedule, TIMER_EVENT, cpu_of, report, start_open_loop, timespec, unix_ms,
 };
 use crate::frames::{BenchResponseView, write_request};
 use crate::process;
@@ -81,9 +81,10 @@ pub(super) struct PubSubStats {
     consumer_groups: i64,
     sends: LoadGeneratorStats,
     deliveries: LoadGeneratorStats,
-    /// Requests other than polls that have no response yet.
+    /// The number of requests, other than polls, that have no response yet.
     pub(super) unanswered: usize,
-    /// Deliveries that are still expected.
+    /// The number of deliveries that are still expected. Each message is delivered once to every
+    /// consumer group.
     undelivered: i64,
 }
 
@@ -117,14 +118,16 @@ impl PubSubStats {
         })
     }
 
-    /// The body of a send that is due at this time since the start of the load.
+    /// Builds a body that starts with the run id and with `due`, the time since the start of the
+    /// load at which the message is due. It is padded to `size` bytes.
     pub(super) fn timed_body(&self, size: usize, due: Duration) -> Vec<u8> {
         let mut body = [self.run_id, (due.as_micros() as u64).to_be_bytes()].concat();
         body.resize(size.max(body.len()), b'x');
         body
     }
 
-    pub(super) fn sent(&mut self, due: Instant) {
+    /// Records that a message that was due at `due` has been sent.
+    pub(super) fn record_send(&mut self, due: Instant) {
         self.unanswered += 1;
         self.undelivered += self.consumer_groups;
         let late = due.elapsed().as_micros() as u64;
@@ -134,7 +137,7 @@ impl PubSubStats {
     }
 
     /// Records the response to a send.
-    pub(super) fn acknowledged(&mut self, latency: Duration, result: Result<()>) {
+    pub(super) fn record_send_response(&mut self, latency: Duration, result: Result<()>) {
         self.unanswered -= 1;
         if result.is_err() {
             self.undelivered -= self.consumer_groups;
@@ -144,7 +147,7 @@ impl PubSubStats {
     }
 
     /// Records the response to a request other than a send or a poll.
-    pub(super) fn answered(&mut self, result: Result<()>) {
+    pub(super) fn record_other_response(&mut self, result: Result<()>) {
         self.unanswered -= 1;
         if let Err(error) = result {
             self.sends.add(Err(error), 0);
@@ -152,8 +155,8 @@ impl PubSubStats {
     }
 
     /// Records the delivery of a [`Self::timed_body`]. `elapsed` is the time since the start of the
-    /// load.
-    pub(super) fn delivered(&mut self, elapsed: Duration, body: &[u8]) {
+    /// load. A message of an earlier run is ignored.
+    pub(super) fn record_delivery(&mut self, elapsed: Duration, body: &[u8]) {
         let Some(due) = body
             .strip_prefix(&self.run_id)
             .and_then(<[u8]>::first_chunk)
@@ -170,7 +173,7 @@ impl PubSubStats {
     }
 
     /// Ends the warm-up and starts the measurement. Failures during the warm-up are kept.
-    pub(super) fn begin(&mut self, load: &BenchWorkload) -> Result<MeasurementStart> {
+    pub(super) fn begin_measurement(&mut self, load: &BenchWorkload) -> Result<MeasurementStart> {
         self.sends = LoadGeneratorStats {
             failures: self.sends.failures,
             first_failure: self.sends.first_failure.take(),
@@ -222,6 +225,7 @@ impl PubSubStats {
     }
 }
 
+/// The position of one consumer group in one queue.
 struct Subscription {
     consumer_group: u32,
     topic: usize,
@@ -239,10 +243,10 @@ struct PubSubGenerator<'a> {
     connections: Vec<BufferedConnection>,
     subscriptions: Vec<Subscription>,
     body_size: usize,
-    began: Instant,
+    started_at: Instant,
     /// The schedule of sends, if the load has a fixed rate.
     schedule: Option<SendSchedule>,
-    sent: u32,
+    sent_count: u32,
     /// When each send without a response was due, by its number.
     in_flight: HashMap<u32, Instant>,
     stats: PubSubStats,
@@ -250,16 +254,16 @@ struct PubSubGenerator<'a> {
 
 pub(super) fn run(load: &BenchWorkload, subscribers: BenchSubscribers) -> Result<BenchLoadReport> {
     let mut generator = PubSubGenerator::subscribe(load, subscribers)?;
-    let (schedule, timer) = pace(&generator.epoll, load)?.unzip();
+    let (schedule, timer) = start_open_loop(&generator.epoll, load)?.unzip();
     generator.schedule = schedule;
 
     generator.run_for(load.warmup, None, timer.as_ref())?;
-    let start = generator.stats.begin(load)?;
+    let start = generator.stats.begin_measurement(load)?;
     generator.run_for(load.duration, load.message_limit, timer.as_ref())?;
     let report = generator.stats.report(load, start)?;
 
     drop(timer);
-    let end = Instant::now() + DRAIN;
+    let end = Instant::now() + DRAIN_TIMEOUT;
     while !generator.stats.is_idle() && Instant::now() < end {
         generator.poll(end.saturating_duration_since(Instant::now()), None)?;
     }
@@ -267,7 +271,8 @@ pub(super) fn run(load: &BenchWorkload, subscribers: BenchSubscribers) -> Result
 }
 
 impl<'a> PubSubGenerator<'a> {
-    /// Connects, and lets all consumers pull at the ends of their queues.
+    /// Connects the producers and consumers, and starts a pull at the end of each queue for each
+    /// consumer group.
     fn subscribe(load: &'a BenchWorkload, subscribers: BenchSubscribers) -> Result<Self> {
         let BenchWorkloadKind::Send { body_size } = load.kind else {
             bail!("only sends can have subscribers")
@@ -280,20 +285,22 @@ impl<'a> PubSubGenerator<'a> {
             subscriptions: Vec::new(),
             body_size,
             schedule: None,
-            began: Instant::now(),
-            sent: 0,
+            started_at: Instant::now(),
+            sent_count: 0,
             in_flight: HashMap::new(),
             stats: PubSubStats::new(subscribers)?,
         };
 
+        // The producers' connections come first, followed by the consumers' connections.
         for index in 0..load.connections + subscribers.connections {
             let connection =
                 BufferedConnection::connect(load.broker, None, &generator.epoll, index)?;
             generator.connections.push(connection);
         }
 
-        // Ask for the end of every queue. The slot number of a request is the index of its
-        // subscription.
+        // Create a subscription for each queue and group, and ask for the end of its queue. The
+        // subscriptions use the consumers' connections in turn. The slot number of a request is the
+        // index of its subscription.
         for (topic, name) in generator.topics.iter().enumerate() {
             for queue in 0..load.queues {
                 for consumer_group in 0..subscribers.consumer_groups {
@@ -315,8 +322,9 @@ impl<'a> PubSubGenerator<'a> {
             generator.flush(index)?;
         }
 
-        // Wait for the offsets. Handling each response sends the subscription's first pull.
-        let deadline = Instant::now() + DRAIN;
+        // Wait for the end offsets. When `poll` handles a response, it also sends the first pull of
+        // that subscription.
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
         while generator
             .subscriptions
             .iter()
@@ -326,7 +334,7 @@ impl<'a> PubSubGenerator<'a> {
                 Instant::now() < deadline,
                 "the broker did not report the end offsets of all queues"
             );
-            generator.poll(DRAIN, None)?;
+            generator.poll(DRAIN_TIMEOUT, None)?;
         }
         Ok(generator)
     }
@@ -347,6 +355,8 @@ impl<'a> PubSubGenerator<'a> {
                 return Ok(());
             }
 
+            // With a schedule, send what is due. Without one, send only when the previous message
+            // is acknowledged and delivered.
             while self.in_flight.len() < max_in_flight {
                 let due = match &mut self.schedule {
                     Some(schedule) => schedule.next_due(now).map(|(_, due)| due),
@@ -361,8 +371,8 @@ impl<'a> PubSubGenerator<'a> {
     }
 
     fn send(&mut self, due: Instant) -> Result<()> {
-        let number = self.sent;
-        self.sent += 1;
+        let number = self.sent_count;
+        self.sent_count += 1;
         let PubSubMessage {
             topic,
             queue,
@@ -375,13 +385,13 @@ impl<'a> PubSubGenerator<'a> {
         let fields = format_args!(
             r#""a":"bench","b":"{topic}","c":"TBW102","d":"4","e":"{queue}","f":"0","g":"{born}","h":"0","i":"KEYS\u0001order-{key}\u0002UNIQ_KEY\u00017F000001{born:016X}{number:08X}\u0002WAIT\u0001true\u0002TAGS\u0001t{tag}","j":"0","k":"false","m":"false""#
         );
-        let body = self.stats.timed_body(self.body_size, due - self.began);
+        let body = self.stats.timed_body(self.body_size, due - self.started_at);
 
         let index = number as usize % self.load.connections;
         let out = &mut self.connections[index].output;
         write_request(out, SEND_MESSAGE_V2, number, fields, &body);
         self.in_flight.insert(number, due);
-        self.stats.sent(due);
+        self.stats.record_send(due);
         self.flush(index)
     }
 
@@ -394,7 +404,7 @@ impl<'a> PubSubGenerator<'a> {
         }
         for event in &events {
             match (event.data.u64(), timer) {
-                (TICK, Some(timer)) => drop(rustix::io::read(timer, &mut [0u8; 8])?),
+                (TIMER_EVENT, Some(timer)) => drop(rustix::io::read(timer, &mut [0u8; 8])?),
                 (index, _) => self.receive(index as usize)?,
             }
         }
@@ -409,12 +419,13 @@ impl<'a> PubSubGenerator<'a> {
 
         let now = Instant::now();
         let mut consumed = 0;
-        while let Some((response, length)) = BenchResponseView::take(&input[consumed..input_len])? {
+        while let Some((response, length)) = BenchResponseView::parse(&input[consumed..input_len])?
+        {
             consumed += length;
             if index < self.load.connections {
-                self.acknowledged(&response, now)?;
+                self.handle_send_response(&response, now)?;
             } else {
-                self.pulled(index, &response, now)?;
+                self.handle_consumer_response(index, &response, now)?;
             }
         }
 
@@ -423,19 +434,27 @@ impl<'a> PubSubGenerator<'a> {
         self.flush(index)
     }
 
-    fn acknowledged(&mut self, response: &BenchResponseView<'_>, now: Instant) -> Result<()> {
+    fn handle_send_response(
+        &mut self,
+        response: &BenchResponseView<'_>,
+        now: Instant,
+    ) -> Result<()> {
         let due = self.in_flight.remove(&response.request_slot_index);
         let latency = now - due.context("a response without a send")?;
         let result = match response.code {
             0 => Ok(()),
-            _ => Err(anyhow!(response.remark())),
+            _ => Err(anyhow!(response.header_text())),
         };
-        self.stats.acknowledged(latency, result);
+        self.stats.record_send_response(latency, result);
         Ok(())
     }
 
-    /// Counts the messages of a response, and sends the next pull.
-    fn pulled(
+    /// Handles a response on a consumer's connection: records the delivery of its messages, and
+    /// appends the subscription's next pull to the connection's output.
+    ///
+    /// The response is to a pull, or to the GET_MAX_OFFSET request with which a subscription
+    /// starts. Its slot number is the index of the subscription.
+    fn handle_consumer_response(
         &mut self,
         connection: usize,
         response: &BenchResponseView<'_>,
@@ -444,20 +463,21 @@ impl<'a> PubSubGenerator<'a> {
         ensure!(
             matches!(response.code, 0 | QUEUE_END | NO_MATCH),
             "a consumer got {}",
-            response.remark()
+            response.header_text()
         );
 
         for record in response.each_record() {
             let body = record.get(BODY_POSITION..).unwrap_or_default();
-            self.stats.delivered(now - self.began, body);
+            self.stats.record_delivery(now - self.started_at, body);
         }
 
-        let opaque = response.request_slot_index;
+        let subscription_index = response.request_slot_index;
         let subscription = self
             .subscriptions
-            .get_mut(opaque as usize)
+            .get_mut(subscription_index as usize)
             .context("a response without a pull")?;
-        // A subscription's first response is that to GET_MAX_OFFSET.
+        // Read the offset of the next pull. A subscription without an offset is waiting for the
+        // response to GET_MAX_OFFSET, which has it in another field.
         let field = if subscription.offset.is_some() {
             "nextBeginOffset"
         } else {
@@ -465,9 +485,10 @@ impl<'a> PubSubGenerator<'a> {
         };
         let offset = response
             .field(field)
-            .with_context(|| format!("no {field} in {}", response.remark()))?;
+            .with_context(|| format!("no {field} in {}", response.header_text()))?;
         subscription.offset = Some(offset);
 
+        // Pull from that offset, and commit it.
         let topic = &self.topics[subscription.topic];
         let queue = subscription.queue;
         let prefix = &self.load.consumer_group;
@@ -478,7 +499,7 @@ impl<'a> PubSubGenerator<'a> {
         write_request(
             &mut self.connections[connection].output,
             PULL_MESSAGE,
-            opaque,
+            subscription_index,
             fields,
             &[],
         );

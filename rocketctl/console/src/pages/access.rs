@@ -85,7 +85,8 @@ pub(crate) struct QuotaRow {
     exhausted_on: Vec<String>,
 }
 
-/// The limits of the users, topics and groups with these names.
+/// Builds a row for each limit of the users, topics and groups with these names, in the order of
+/// `names`. A limit that differs between brokers gets a row for each value.
 pub(crate) fn quota_rows(names: &[String], brokers: &[BrokerQuotas<'_>]) -> Vec<QuotaRow> {
     let mut rows = BTreeMap::new();
     for broker_quotas in brokers {
@@ -106,8 +107,12 @@ pub(crate) fn quota_rows(names: &[String], brokers: &[BrokerQuotas<'_>]) -> Vec<
                 });
                 row.brokers.push(broker_quotas.broker.to_owned());
 
-                let mut exhausted = broker_quotas.exhausted.iter();
-                if exhausted.any(|e| e.scope == scope && e.name == name && e.quota == kind.name()) {
+                let is_exhausted = broker_quotas.exhausted.iter().any(|exhausted| {
+                    exhausted.scope == scope
+                        && exhausted.name == name
+                        && exhausted.quota == kind.name()
+                });
+                if is_exhausted {
                     row.exhausted_on.push(broker_quotas.broker.to_owned());
                 }
             }

@@ -41,7 +41,8 @@ pub(crate) struct ProducerRow {
     pub(crate) brokers: Vec<String>,
 }
 
-/// All producers, by group. `tables` has the response of each broker, by broker name.
+/// All producers, by group, without the internal group of Java clients. `tables` has the response
+/// of each broker, by broker name. A producer that is connected to several brokers gets one row.
 pub(crate) fn producers(
     tables: &BTreeMap<String, &ProducerTableInfo>,
 ) -> BTreeMap<String, Vec<ProducerRow>> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use admin::{ReplicaRoleInfo, apply_dledger_status, combine};
+use admin::{ReplicaRoleInfo, apply_dledger_status, master_slave_roles};
 use protocol::body::{BrokerData, ClusterInfo};
 use protocol::controller::{ElectionReason, ReplicaFailoverStatus};
 use protocol::health::{BrokerHealthReport, ReplicaCounts};
@@ -80,6 +80,8 @@ pub(crate) struct BrokerGroupFailoverRow {
 }
 
 impl BrokerGroupFailoverRow {
+    /// Builds the row from the statuses of a group's members. Returns `None` if no member has a
+    /// failover state.
     fn of(members: &[&ReplicaFailoverStatus]) -> Option<Self> {
         let states = members.iter().filter_map(|member| member.state.as_ref());
         let state = states.max_by_key(|state| state.version)?;
@@ -143,7 +145,9 @@ pub(crate) struct ClusterPageBrokerRow {
     pub(crate) answers: bool,
 }
 
-fn broker(
+/// Builds the row of one broker. If the broker has not answered, the row has only its identity,
+/// its role and the failure.
+fn broker_row(
     id: i64,
     address: &str,
     standing: ReplicaRoleInfo,
@@ -188,11 +192,11 @@ pub(crate) fn page(
     table: &ClusterInfo,
     reports: &BTreeMap<String, CachedAdminResponse<BrokerStatusReport>>,
 ) -> ClusterPage {
-    let standings = replica_roles(table, reports);
+    let roles = replica_roles(table, reports);
 
     let mut page = ClusterPage::default();
     for (name, group) in &table.broker_addr_table {
-        let row = group_row(name, group, &standings, reports);
+        let row = group_row(name, group, &roles, reports);
         page.brokers += row.brokers.len();
         page.answering += row.brokers.iter().filter(|broker| broker.answers).count();
         page.groups.push(row);
@@ -200,19 +204,24 @@ pub(crate) fn page(
     page.groups
         .sort_by(|a, b| (&a.cluster, &a.name).cmp(&(&b.cluster, &b.name)));
 
-    let sum = |figure: fn(&ClusterPageBrokerRow) -> Option<f64>| {
+    // Sums a rate over the masters. The sum is `None` if the rate of one master is unknown.
+    let sum_over_masters = |figure: fn(&ClusterPageBrokerRow) -> Option<f64>| {
         page.groups
             .iter()
             .map(|group| &group.brokers)
-            .filter_map(|brokers| brokers.iter().find(|b| b.id == 0))
+            .filter_map(|brokers| {
+                brokers
+                    .iter()
+                    .find(|b| b.id == protocol::constants::MASTER_ID)
+            })
             .map(figure)
             .sum()
     };
-    // Without routes the rates are unknown, not zero: brokers may still serve the clients that know
-    // them.
+    // If no broker is registered, the rates remain unknown instead of zero, because brokers may
+    // still serve the clients that know them.
     if !page.groups.is_empty() {
-        page.in_per_second = sum(|broker| broker.in_per_second);
-        page.out_per_second = sum(|broker| broker.out_per_second);
+        page.in_per_second = sum_over_masters(|broker| broker.in_per_second);
+        page.out_per_second = sum_over_masters(|broker| broker.out_per_second);
     }
     page
 }
@@ -238,16 +247,16 @@ fn replica_roles(
         .filter_map(|address| Some((address.clone(), report_of(address)?.dledger.clone()?)))
         .collect();
 
-    let mut standings = combine(table, &log_ends.collect());
-    apply_dledger_status(&mut standings, &dledger_statuses);
-    standings
+    let mut roles = master_slave_roles(table, &log_ends.collect());
+    apply_dledger_status(&mut roles, &dledger_statuses);
+    roles
 }
 
-/// Builds the row of one broker group. `standings` and `reports` are keyed by address.
+/// Builds the row of one broker group. `roles` and `reports` are keyed by address.
 fn group_row(
     name: &str,
     group: &BrokerData,
-    standings: &BTreeMap<String, ReplicaRoleInfo>,
+    roles: &BTreeMap<String, ReplicaRoleInfo>,
     reports: &BTreeMap<String, CachedAdminResponse<BrokerStatusReport>>,
 ) -> BrokerGroupRow {
     let report_of = |address: &String| reports.get(address)?.value.as_ref();
@@ -259,8 +268,8 @@ fn group_row(
         .broker_addrs
         .iter()
         .map(|(id, address)| {
-            let standing = standings.get(address).cloned().unwrap_or_default();
-            broker(
+            let standing = roles.get(address).cloned().unwrap_or_default();
+            broker_row(
                 *id,
                 address,
                 standing,
@@ -269,11 +278,14 @@ fn group_row(
         })
         .collect();
 
+    // Adjust the roles and lags for display. Only dledger members have a term, so one term shows
+    // that this is a dledger group.
     let is_dledger = brokers.iter().any(|broker| broker.standing.term.is_some());
     let max_lag = master_report.and_then(|report| max_slave_lag(report, brokers.len()));
     for ClusterPageBrokerRow { standing, .. } in &mut brokers {
         if is_dledger {
-            // A member without a dledger status is also described in Raft's terms.
+            // A member whose dledger status is missing has the role "master" or "slave". Show it as
+            // leader or follower, like the other members.
             if standing.term.is_none() {
                 standing.role = if standing.role == "master" {
                     "leader"
@@ -282,8 +294,8 @@ fn group_row(
                 };
             }
         } else if let Some(max_lag) = max_lag {
-            // The brokers' responses differ in age, which under load looks like lag. So the lag is
-            // capped at what the master reports.
+            // The lag is computed from responses of different ages, which under load overstates it.
+            // So cap it at the largest lag that the master reports.
             standing.lag_bytes = standing.lag_bytes.map(|lag| lag.min(max_lag));
         }
     }
@@ -305,7 +317,9 @@ fn group_row(
     }
 }
 
-/// The replicas of a group, as its master reports them.
+/// The replica counts of a group, as its master reports them. `registered` is the number of the
+/// group's brokers in the route. Returns `None` if that broker is no longer the master, or has not
+/// reported its replication.
 fn replica_counts(master: &BrokerStatusReport, registered: usize) -> Option<ReplicaCounts> {
     if let Some(health) = &master.runtime.health {
         return health

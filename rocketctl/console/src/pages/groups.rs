@@ -75,50 +75,57 @@ pub(crate) fn queues<'a>(
     queues
 }
 
-/// Summarizes the lag of a group, from the responses of all brokers.
+/// Summarizes the lag of a group, from the responses of all brokers. All figures are `None` if one
+/// broker has not responded.
 pub(crate) fn lag(
     progress: &[&CachedAdminResponse<BrokerConsumeProgress>],
     rates: ConsumerGroupTrend,
 ) -> ConsumerGroupLagSummary {
-    let Some(current) = progress
+    let Some(broker_progress) = progress
         .iter()
         .map(|response| response.value.as_deref())
         .collect::<Option<Vec<&BrokerConsumeProgress>>>()
     else {
         return ConsumerGroupLagSummary::default();
     };
-    let lag: i64 = current
+    let lag: i64 = broker_progress
         .iter()
         .map(|broker| admin::consumer_lag(&broker.stats))
         .sum();
 
-    // The longest wait is only known if that of every queue is known.
+    // Collect how long the oldest unconsumed message has waited, for each queue and for the lite
+    // topics of each broker. The longest wait is unknown if the wait of any queue is.
     let queues = queues(progress.iter().copied());
-    let lite_waits = current
+    let lite_wait_times_ms = broker_progress
         .iter()
         .filter_map(|broker| broker.stats.lite_lag_ms)
         .map(Some);
-    let waits: Option<Vec<i64>> = queues
+    let wait_times_ms: Option<Vec<i64>> = queues
         .iter()
         .map(|queue| queue.lag_ms)
-        .chain(lite_waits)
+        .chain(lite_wait_times_ms)
         .collect();
 
-    // Lite topics have no rates, so the change of their lag comes from the last two responses.
+    // The lag changes by the produced rate minus the consumed rate. Lite topics have no such rates,
+    // so for them it comes from each broker's last two responses, if these are at least half a
+    // second apart.
     let queue_rates = rates.produced_per_second.zip(rates.consumed_per_second);
-    let lite_lag_changes = progress.iter().zip(&current).map(|(response, broker)| {
-        let (previous_ms, previous) = response.previous_sample.as_ref()?;
-        let seconds = (response.fetched_at_ms - previous_ms) as f64 / 1000.0;
-        let change = broker.stats.lite_lag? - previous.stats.lite_lag?;
-        (seconds >= 0.5).then(|| change as f64 / seconds)
-    });
+    let lite_lag_changes = progress
+        .iter()
+        .zip(&broker_progress)
+        .map(|(response, broker)| {
+            let (previous_ms, previous) = response.previous_sample.as_ref()?;
+            let seconds = (response.fetched_at_ms - previous_ms) as f64 / 1000.0;
+            let change = broker.stats.lite_lag? - previous.stats.lite_lag?;
+            (seconds >= 0.5).then(|| change as f64 / seconds)
+        });
     let lag_change = queue_rates
         .map(|(produced, consumed)| produced - consumed)
         .or_else(|| lite_lag_changes.sum());
 
     ConsumerGroupLagSummary {
         lag: Some(lag),
-        lag_ms: waits.map(|waits| waits.into_iter().max().unwrap_or(0)),
+        lag_ms: wait_times_ms.map(|wait_times_ms| wait_times_ms.into_iter().max().unwrap_or(0)),
         lag_change,
         gone_in_ms: lag_change
             .filter(|change| *change < 0.0 && lag > 0)

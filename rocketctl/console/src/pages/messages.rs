@@ -45,8 +45,11 @@ pub(crate) struct RenderedMessageBody {
     pub(crate) binary: bool,
 }
 
-/// Renders at most `max_bytes` of a message's body. `requested_form` is `text` or `hex`; with any
-/// other value, the form that fits the content is chosen.
+/// Renders at most `max_bytes` of a message's body, after decompressing it.
+///
+/// `requested_form` is `text` or `hex`. With any other value, the form is chosen by the content:
+/// indented JSON, text, or hex for binary data. A body that is not UTF-8 is always shown as hex,
+/// and one that cannot be decompressed is `unreadable`.
 pub(crate) fn body(
     message: &MessageExt,
     requested_form: &str,
@@ -86,15 +89,23 @@ pub(crate) fn body(
         ..base
     };
 
+    // Valid UTF-8 that contains a NUL counts as binary, and is shown as text only on request.
+    let prefers_text = match requested_form {
+        "text" => true,
+        "hex" => false,
+        _ => !binary,
+    };
     match text {
-        Some(text) if requested_form != "hex" && (!binary || requested_form == "text") => {
-            // A truncated JSON document cannot be indented, so only a complete, valid one counts as
-            // JSON.
+        Some(text) if prefers_text => {
+            // Show the body as JSON only if it is valid and is not cut, because a truncated
+            // document cannot be indented.
             let is_json = || {
                 text.trim_start().starts_with(['{', '['])
                     && serde_json::from_str::<IgnoredAny>(text).is_ok()
             };
             let shows_json = requested_form != "text" && !cut && is_json();
+
+            // If indentation makes the document too long, it is shown as it was sent.
             let indented = shows_json
                 .then(|| indent(text, MAX_INDENTED * max_bytes))
                 .flatten();
@@ -107,7 +118,7 @@ pub(crate) fn body(
             }
         }
         _ => {
-            // A line of hex is five times as long as its bytes.
+            // A hex dump is about five times as long as its bytes, so show fewer bytes.
             let max_hex_bytes = max_bytes / 4;
             RenderedMessageBody {
                 form: "hex",
@@ -123,7 +134,8 @@ fn truncate(text: &str, max_bytes: usize) -> &str {
     &text[..text.floor_char_boundary(max_bytes)]
 }
 
-/// Makes control characters visible, and those that change the direction of text.
+/// Replaces control characters, and characters that change the direction of text, by visible
+/// symbols.
 fn escape_control_chars(text: &str) -> String {
     let make_visible = |c: char| match c {
         '\n' | '\t' => c,
@@ -142,8 +154,8 @@ fn escape_control_chars(text: &str) -> String {
         .collect()
 }
 
-/// Indents a JSON document without reading its values, so that numbers of any length stay as they
-/// are. `None` if the result has more than `max_bytes` bytes.
+/// Indents a valid JSON document without parsing its values, so that numbers of any length stay as
+/// they are. Returns `None` if the result has more than `max_bytes` bytes.
 fn indent(json: &str, max_bytes: usize) -> Option<String> {
     const MAX_DEPTH: usize = 64;
     let mut out = String::with_capacity(json.len() * 2);
@@ -165,7 +177,8 @@ fn indent(json: &str, max_bytes: usize) -> Option<String> {
         if in_string {
             out.push(c);
 
-            // An unescaped quote ends the string.
+            // An unescaped quote ends the string, and an unescaped backslash escapes the next
+            // character.
             in_string = is_escaped || c != '"';
             is_escaped = !is_escaped && c == '\\';
             continue;
@@ -204,7 +217,8 @@ fn indent(json: &str, max_bytes: usize) -> Option<String> {
     Some(out)
 }
 
-/// Formats a hex dump: in each line an offset, 16 bytes in hexadecimal, and the same bytes as ASCII.
+/// Formats a hex dump: in each line an offset, 16 bytes in hexadecimal, and the same bytes as
+/// ASCII.
 fn hex(bytes: &[u8]) -> String {
     use std::fmt::Write as _;
 
@@ -287,7 +301,8 @@ pub(crate) struct MessageDetailPage {
     pub(crate) body: RenderedMessageBody,
     /// `None` if the broker does not list the groups of the topic.
     pub(crate) groups: Option<Vec<admin::MessageConsumption>>,
-    /// Oldest first. `None` if the trace topic cannot be searched, and empty if there is none.
+    /// The trace records, oldest first. `None` if the trace topic cannot be searched, and empty if
+    /// the message has no trace.
     pub(crate) trace: Option<Vec<TraceRecord>>,
     /// The consumer group that has given up on the message, if it is a dead letter.
     pub(crate) dead_letter_of: Option<String>,

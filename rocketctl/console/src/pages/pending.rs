@@ -11,8 +11,8 @@ use crate::cache::{BrokerStatusReport, HALF_TOPIC, PendingMessageStats};
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct PendingMessagesPage {
-    /// Whether any broker has timers. `None` if no responding broker has them, but others have not
-    /// responded.
+    /// Whether any broker supports timer messages. `None` if none of the responding brokers does,
+    /// and some brokers have not responded.
     pub(crate) timers: Option<bool>,
     /// The messages with a delivery time, by topic. `None` if none are known and a broker has not
     /// responded.
@@ -51,8 +51,8 @@ pub(crate) struct PendingTransactionsRow {
     pub(crate) broker: String,
     /// The number of undecided transactions, or `None` if the broker has not responded.
     pub(crate) open: Option<i64>,
-    /// Whether `open` is only an upper bound. Apache's brokers report only how many messages follow
-    /// the oldest undecided one.
+    /// Whether `open` is only an upper bound. Apache's brokers report only how many half messages
+    /// follow the oldest undecided one, and some of those may be decided.
     pub(crate) is_upper_bound: bool,
 }
 
@@ -61,10 +61,12 @@ pub(crate) struct PendingTransactionsRow {
 pub(crate) type PendingStatsResult<'a> =
     Result<(&'a BrokerStatusReport, &'a PendingMessageStats), bool>;
 
-/// Builds the page from the name and the responses of each master.
+/// Builds the page from the name and the responses of each master. It sums timer messages by topic
+/// and delayed messages by level, and lists undecided transactions by broker.
 pub(crate) fn page(brokers: &[(String, PendingStatsResult<'_>)]) -> PendingMessagesPage {
-    let mut topics: BTreeMap<&str, i64> = BTreeMap::new();
-    let mut levels: BTreeMap<u32, (Option<String>, i64)> = BTreeMap::new();
+    // The number of timer messages by topic, and the delay and number of messages by level.
+    let mut counts_by_topic: BTreeMap<&str, i64> = BTreeMap::new();
+    let mut totals_by_level: BTreeMap<u32, (Option<String>, i64)> = BTreeMap::new();
     let mut has_timers = false;
     let mut page = PendingMessagesPage {
         delay_topic: SCHEDULE_TOPIC,
@@ -76,6 +78,7 @@ pub(crate) fn page(brokers: &[(String, PendingStatsResult<'_>)]) -> PendingMessa
         let (report, pending) = match responses {
             Ok(responses) => responses,
             Err(is_refused) => {
+                // Without a response, the broker's number of transactions is unknown.
                 page.missing.add(name, *is_refused);
                 page.transactions.push(PendingTransactionsRow {
                     broker: name.clone(),
@@ -88,16 +91,18 @@ pub(crate) fn page(brokers: &[(String, PendingStatsResult<'_>)]) -> PendingMessa
 
         has_timers |= pending.timer_message_count_by_topic.is_some();
         for (topic, count) in pending.timer_message_count_by_topic.iter().flatten() {
-            *topics.entry(topic).or_default() += count;
+            *counts_by_topic.entry(topic).or_default() += count;
         }
 
+        // `delay_levels` lists the delays separated by spaces, starting with level 1. Each level
+        // shows the delay of the first broker that reports one.
         let delays: Vec<&str> = pending
             .delay_levels
             .iter()
             .flat_map(|text| text.split(' '))
             .collect();
-        for (level, messages) in waiting(report, pending) {
-            let (level_delay, sum) = levels.entry(level).or_default();
+        for (level, messages) in waiting_by_level(report, pending) {
+            let (level_delay, sum) = totals_by_level.entry(level).or_default();
             *sum += messages;
             let delay = delays.get(level.saturating_sub(1) as usize);
             *level_delay = level_delay
@@ -109,8 +114,9 @@ pub(crate) fn page(brokers: &[(String, PendingStatsResult<'_>)]) -> PendingMessa
             .extend(open_transactions(name, report, pending));
     }
 
+    // If a broker has not responded, the rows are still listed, but their sums are unknown.
     let is_complete = page.missing.silent.is_empty();
-    let topic_rows: Vec<TimerMessagesByTopicRow> = topics
+    let topic_rows: Vec<TimerMessagesByTopicRow> = counts_by_topic
         .into_iter()
         .filter(|(_, messages)| *messages > 0)
         .map(|(name, messages)| TimerMessagesByTopicRow {
@@ -118,7 +124,7 @@ pub(crate) fn page(brokers: &[(String, PendingStatsResult<'_>)]) -> PendingMessa
             messages: is_complete.then_some(messages),
         })
         .collect();
-    let level_rows: Vec<DelayLevelRow> = levels
+    let level_rows: Vec<DelayLevelRow> = totals_by_level
         .into_iter()
         .filter(|(_, (_, messages))| *messages > 0)
         .map(|(level, (delay, messages))| DelayLevelRow {
@@ -128,6 +134,7 @@ pub(crate) fn page(brokers: &[(String, PendingStatsResult<'_>)]) -> PendingMessa
         })
         .collect();
 
+    // The page may only say that there is nothing if all brokers have responded.
     page.timers = (is_complete || has_timers).then_some(has_timers);
     page.topics = (is_complete || !topic_rows.is_empty()).then_some(topic_rows);
     page.levels = (is_complete || !level_rows.is_empty()).then_some(level_rows);
@@ -157,9 +164,12 @@ fn open_transactions(
     })
 }
 
-/// The number of waiting messages of each delay level. A broker reports the progress of a level, as
-/// `scheduleMessageOffset_LEVEL=DELIVERED,END`, only once it has delivered one of its messages.
-fn waiting(
+/// The number of waiting messages of each delay level, as `(level, count)`.
+///
+/// A broker reports the progress of a level as `scheduleMessageOffset_LEVEL=DELIVERED,END`, but
+/// only once it has delivered a message of that level. Until then, all messages of the level are
+/// waiting.
+fn waiting_by_level(
     report: &BrokerStatusReport,
     pending: &PendingMessageStats,
 ) -> impl Iterator<Item = (u32, i64)> {

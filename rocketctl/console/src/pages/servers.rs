@@ -29,7 +29,9 @@ pub(crate) struct NameServerRow {
     controller_role: Option<&'static str>,
 }
 
-/// Builds a row for each name server. `controllers` is keyed by the address of their name server.
+/// Builds a row for each name server. `reports` has the address and the response of each.
+/// `controllers` has the metadata of the controllers, by the address of the name server that runs
+/// them.
 pub(crate) fn name_servers(
     reports: &[(String, CachedAdminResponse<NameServerReport>)],
     controllers: &BTreeMap<String, GetMetaDataResponseHeader>,
@@ -41,6 +43,7 @@ pub(crate) fn name_servers(
             .collect()
     };
 
+    // Collect the brokers that any name server knows. Each row lists those that its server lacks.
     let responses = reports
         .iter()
         .filter_map(|(_, response)| response.value.as_deref());

@@ -54,7 +54,7 @@ pub(crate) struct TopicDetailPage {
     pub(crate) knows_all_groups: bool,
     /// The group whose backlog is shown.
     pub(crate) group: Option<String>,
-    /// A queue that gets far more than the others.
+    /// The broker and id of a queue that receives far more messages than the others.
     pub(crate) hot: Option<String>,
     /// Whether users may send to the topic by hand. Retry topics and the brokers' own topics are
     /// not meant for that.
@@ -95,9 +95,9 @@ pub(crate) struct TopicQueueRow {
 }
 
 /// A hot queue receives more than this many times the average rate of the topic's queues.
-const HOT: f64 = 3.0;
+const HOT_FACTOR: f64 = 3.0;
 /// A hot queue receives at least this many messages per second.
-const HOT_RATE: f64 = 1.0;
+const MIN_HOT_RATE: f64 = 1.0;
 
 /// The queues of a topic. `stats` has the response of each broker, by name, and `backlog_by_queue`
 /// the backlog of the chosen consumer group.
@@ -111,6 +111,8 @@ pub(crate) fn queues(
             continue;
         };
         for (queue, offsets) in current.offset_table.iter() {
+            // The incoming rate is the growth of the queue's max offset since the previous
+            // response.
             let previous_sample = response
                 .previous_sample
                 .as_ref()
@@ -132,7 +134,8 @@ pub(crate) fn queues(
         }
     }
 
-    // Scale each kind of bar to its largest value.
+    // Each queue has a bar for its rate, stored messages and backlog. Scale each kind of bar to the
+    // largest value among the queues.
     let stored = |row: &TopicQueueRow| (row.max_offset - row.min_offset) as f64;
     let max_of =
         |figure: &dyn Fn(&TopicQueueRow) -> f64| queues.iter().map(figure).fold(0.0, f64::max);
@@ -147,7 +150,8 @@ pub(crate) fn queues(
     queues
 }
 
-/// A backlog below this never fills its bar, because every running group is some messages behind.
+/// The smallest backlog that can fill its bar. Every running group is some messages behind, and
+/// that should not look alarming.
 pub(crate) const SMALL_BACKLOG: f64 = 100.0;
 
 /// The length of a bar, in percent of `max`. A small positive value still gets a visible bar.
@@ -158,6 +162,8 @@ pub(crate) fn percent(value: f64, max: f64) -> u32 {
     (value / max * 100.0).clamp(1.0, 100.0).round() as u32
 }
 
+/// The broker and id of the busiest queue, if it is hot (see [`HOT_FACTOR`]). Returns `None` if the
+/// rate of any queue is unknown.
 pub(crate) fn hot(queues: &[TopicQueueRow]) -> Option<String> {
     let rates: Option<Vec<f64>> = queues.iter().map(|queue| queue.in_per_second).collect();
     let rates = rates.filter(|rates| rates.len() > 1)?;
@@ -166,7 +172,8 @@ pub(crate) fn hot(queues: &[TopicQueueRow]) -> Option<String> {
         .iter()
         .zip(rates)
         .max_by(|a, b| a.1.total_cmp(&b.1))?;
-    (rate >= HOT_RATE && rate > average * HOT).then(|| format!("{} {}", queue.broker, queue.id))
+    (rate >= MIN_HOT_RATE && rate > average * HOT_FACTOR)
+        .then(|| format!("{} {}", queue.broker, queue.id))
 }
 
 /// Sums the queues of a topic. `route_brokers` are the names of the brokers in the topic's route.

@@ -19,6 +19,7 @@ async fn name_if_unauthenticated(
     (!is_on("authenticationEnabled") && !is_on("aclEnable")).then(|| broker.clone())
 }
 
+/// The page that lists the users of all masters, with their permissions.
 pub(super) async fn users(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
     let masters = match cache.masters().await {
@@ -26,6 +27,7 @@ pub(super) async fn users(visit: ConsoleRequestContext) -> Response {
         Err(error) => return ConsolePageError::offline(error).show(&visit),
     };
 
+    // Ask each master for its users, and whether it authenticates clients at all.
     let requests = masters.iter().map(|master| {
         join(
             cache.users(&master.1, masters.len()),
@@ -35,6 +37,7 @@ pub(super) async fn users(visit: ConsoleRequestContext) -> Response {
     let (responses, unauthenticated_brokers): (Vec<_>, Vec<_>) =
         join_all(requests).await.into_iter().unzip();
 
+    // Masters that have not responded have no table, and are listed as missing.
     let by_broker = || masters.iter().map(|(broker, _)| broker).zip(&responses);
     let tables: Vec<_> = by_broker()
         .filter_map(|(broker, response)| Some((broker, response.value.as_deref()?)))
@@ -52,6 +55,8 @@ pub(super) async fn users(visit: ConsoleRequestContext) -> Response {
     visit.show("users.html", &page)
 }
 
+/// The page that lists the quotas of users, topics and groups on all masters, and shows which of
+/// them are exhausted.
 pub(super) async fn quotas(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
     let masters = match cache.masters().await {
@@ -65,7 +70,7 @@ pub(super) async fn quotas(visit: ConsoleRequestContext) -> Response {
             cache.users(&master.1, broker_count),
             cache.topic_quotas(&master.1, broker_count),
             cache.group_quotas(&master.1, broker_count),
-            cache.report(&master.1, broker_count),
+            cache.broker_status(&master.1, broker_count),
             name_if_unauthenticated(&cache, master),
         )
     });
@@ -77,6 +82,8 @@ pub(super) async fn quotas(visit: ConsoleRequestContext) -> Response {
     for ((broker, _), (users, topics, groups, report, unauthenticated_name)) in
         masters.iter().zip(&responses)
     {
+        // A master is listed as missing if any of its three quota tables is. The tables that it has
+        // provided are still shown.
         if users.value.is_none() || topics.value.is_none() || groups.value.is_none() {
             missing.add(
                 broker,
@@ -84,12 +91,14 @@ pub(super) async fn quotas(visit: ConsoleRequestContext) -> Response {
             );
         }
 
+        // Collect the broker's quotas as `(scope, owner, limits)`.
         let user_settings = users.value.as_deref().into_iter().flatten();
         let mut quotas: Vec<_> = user_settings
             .map(|(name, user)| ("user", name.as_str(), user.quota))
             .filter(|(_, _, quota)| !quota.is_empty())
             .collect();
-        // Missing authentication only matters for the quotas of users.
+        // A broker that does not authenticate clients cannot enforce the quotas of users. Warn
+        // about it only if it has such quotas.
         if !quotas.is_empty() {
             without_authentication.extend(unauthenticated_name.clone());
         }
@@ -99,6 +108,7 @@ pub(super) async fn quotas(visit: ConsoleRequestContext) -> Response {
         let group_quotas = groups.value.iter().flat_map(|groups| &groups.1);
         quotas.extend(group_quotas.map(|(name, quota)| ("group", name.as_str(), *quota)));
 
+        // The broker's health report says which quotas are exhausted.
         let health = report
             .value
             .as_ref()
@@ -110,6 +120,7 @@ pub(super) async fn quotas(visit: ConsoleRequestContext) -> Response {
         });
     }
 
+    // The list is paginated by the names of the quotas' owners.
     let quotas = brokers.iter().flat_map(|broker| &broker.quotas);
     let names: BTreeSet<&str> = quotas.map(|(_, name, _)| *name).collect();
     let paged = visit.paginate(names.into_iter().map(str::to_owned));

@@ -38,12 +38,17 @@ struct DeadLetterQueueRow {
     retries: Option<topics::TopicTotals>,
 }
 
+/// The totals of `topic`. Returns `None` if it is not among `names`, which are all existing topics,
+/// or if its route is not available.
 async fn sums(
     cache: &CacheReader,
     names: &BTreeSet<String>,
     topic: String,
 ) -> Option<topics::TopicTotals> {
-    names.get(&topic)?;
+    if !names.contains(&topic) {
+        return None;
+    }
+
     let route = cache.route(&topic).await.value?;
     let route = route.as_ref().as_ref()?;
     let stats = stats(cache, route, &topic, LIST_TTL).await;
@@ -53,6 +58,7 @@ async fn sums(
     ))
 }
 
+/// The page that lists consumer groups with the totals of their dead-letter and retry topics.
 pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
     let names = match cache.topics().await.require() {
@@ -60,7 +66,8 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
         Err(error) => return ConsolePageError::offline(error).show(&visit),
     };
 
-    // Every group has a retry topic, so by default only groups with a dead-letter topic are listed.
+    // By default, list only the groups with a dead-letter topic. The parameter `all` adds those
+    // with a retry topic, which every group has.
     let groups_with_topic = |prefix: &'static str| {
         names
             .iter()
@@ -98,6 +105,7 @@ struct DeadLetterDetailPage {
     found: MessageSearchResults,
 }
 
+/// The page that searches the dead letters of a group, or its retries with `kind=retries`.
 pub(super) async fn detail(Path(group): Path<String>, visit: ConsoleRequestContext) -> Response {
     let (kind, prefix) = match visit.get("kind") {
         "retries" => ("retries", RETRY_GROUP_TOPIC_PREFIX),
@@ -108,7 +116,9 @@ pub(super) async fn detail(Path(group): Path<String>, visit: ConsoleRequestConte
     let cache = visit.cluster.reader();
     let search_result = match route(&cache, &topic).await {
         Ok(route) => find(&visit, &route, &topic).await,
-        // The topic does not exist, because no message of this group has failed yet.
+        // The topic has no route. If the name servers answer, the group's name is valid and brokers
+        // are registered, the topic just does not exist, because no message of this group has
+        // failed yet. Show an empty result instead of an error.
         Err(problem)
             if problem.status() != StatusCode::SERVICE_UNAVAILABLE
                 && check_name(&group).is_ok()
@@ -133,7 +143,10 @@ pub(super) async fn detail(Path(group): Path<String>, visit: ConsoleRequestConte
     }
 }
 
-/// Sends messages again: to their topic, or only to this group.
+/// Sends the selected messages again, and shows the outcome for each. With `target=topic` they go
+/// to their original topic, and so to all groups; otherwise only to this group.
+///
+/// Each form field `message` gives the place of one message as `topic/broker/queue/offset`.
 pub(super) async fn resend(Path(group): Path<String>, change: ChangeForm) -> Response {
     let mut places: Vec<&str> = change.all("message").collect();
     if places.is_empty() || places.len() > MAX_SENT {
@@ -147,8 +160,8 @@ pub(super) async fn resend(Path(group): Path<String>, change: ChangeForm) -> Res
     let to_all_groups = change.get("target") == "topic";
     let cache = change.reader();
 
-    // Resend the messages one by one, ordered by queue and offset, so that they keep their order.
-    // The page lists them newest first.
+    // The form lists the messages newest first. Sort them by queue and offset, and resend them one
+    // by one, so that they keep their original order.
     let sort_key = |text: &str| {
         let (queue, offset) = text.rsplit_once('/')?;
         Some((queue.to_owned(), offset.parse::<i64>().ok()?))
@@ -166,8 +179,9 @@ pub(super) async fn resend(Path(group): Path<String>, change: ChangeForm) -> Res
     ))
 }
 
-/// Resends the message at `place`, which is its topic, broker, queue and offset, separated by
-/// slashes.
+/// Resends the message at `place`, which is `topic/broker/queue/offset`: to its original topic if
+/// `to_all_groups` is set, and otherwise only to `group`. Returns a description of where it was
+/// stored.
 async fn resend_one(
     visit: &ConsoleRequestContext,
     cache: &CacheReader,

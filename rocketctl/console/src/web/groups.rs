@@ -21,9 +21,12 @@ use super::topics::{encoded, route};
 use crate::cache::{CacheReader, CachedAdminResponse, DETAIL_TTL, LIST_TTL};
 use crate::pages::groups;
 
-/// Records the responses of all masters in the history of a group, and returns that history. It is
-/// empty if a response is missing.
-fn history(
+/// Records the offsets that the masters report for a group in its history, and returns that
+/// history.
+///
+/// `progress` has one response for each master. If any of them has no value, the totals would be
+/// incomplete, so nothing is recorded and an empty history is returned.
+fn record_history(
     cache: &CacheReader,
     group: &str,
     progress: &[&CachedAdminResponse<BrokerConsumeProgress>],
@@ -36,9 +39,11 @@ fn history(
     history.unwrap_or_default()
 }
 
+/// Serves one page of the list of consumer groups. System groups are listed only if the query
+/// parameter `all` is set.
 pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
-    let (names, missing) = match cache.groups().await {
+    let (names, unresponsive_brokers) = match cache.groups().await {
         Ok(listing) => listing,
         Err(error) => return ConsolePageError::offline(error).show(&visit),
     };
@@ -49,6 +54,7 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
         .filter(|name| shows_all || !is_system_group(name));
     let paged = visit.paginate(names);
 
+    // Each row combines the responses of all masters about one group.
     let masters = cache.masters().await.unwrap_or_default();
     let rows = paged.names.iter().map(async |name| {
         let progress = join_all(
@@ -64,6 +70,8 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
         let (progress, members, dead_letters) =
             futures::join!(progress, members, cache.dead_letters(name));
 
+        // A client connects to several masters, so count distinct client ids. The count is unknown
+        // unless every master has responded.
         let connections: Option<Vec<_>> = members
             .iter()
             .map(|response| response.value.as_deref())
@@ -79,7 +87,7 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
         });
 
         let progress: Vec<_> = progress.iter().collect();
-        let rates = history(&cache, name, &progress).trend();
+        let rates = record_history(&cache, name, &progress).trend();
         groups::ConsumerGroupRow {
             name: name.clone(),
             members: client_count,
@@ -91,13 +99,14 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
 
     let page = groups::ConsumerGroupListPage {
         groups: join_all(rows).await,
-        missing,
+        missing: unresponsive_brokers,
         paged,
     };
     visit.show("groups.html", &page)
 }
 
-/// Adds the responses of one master to `snapshot`, whose `queue_progress` must be complete already.
+/// Adds the responses of one master to `snapshot`, whose `queue_progress` must already contain the
+/// queues of all masters.
 fn add_broker_responses(
     snapshot: &mut ConsumerGroupSnapshot,
     broker: &str,
@@ -105,7 +114,9 @@ fn add_broker_responses(
     members: &CachedAdminResponse<Option<ConsumerConnection>>,
     config: &CachedAdminResponse<Option<SubscriptionGroupConfig>>,
 ) {
-    // Without queues, only the settings say whether the group exists.
+    // If the group has no queues, only its config shows whether it exists. A master that has not
+    // responded to the config request is then listed as unresponsive, so that the group is not
+    // mistaken for one that does not exist.
     let is_existence_unknown =
         snapshot.queue_progress.is_empty() && config.value.is_none() && !config.is_refused();
     match progress.value.as_deref() {
@@ -128,8 +139,9 @@ fn add_broker_responses(
     }
 }
 
-/// Collects the data of a group's detail page.
-async fn page(
+/// Collects the data of a group's detail page from all masters. Fails with status 404 if no broker
+/// has the group.
+async fn detail_page(
     cache: &CacheReader,
     name: &str,
 ) -> Result<groups::ConsumerGroupDetailPage, ConsolePageError> {
@@ -148,7 +160,7 @@ async fn page(
     let progress: Vec<_> = responses.iter().map(|(progress, ..)| progress).collect();
     let mut snapshot = ConsumerGroupSnapshot {
         queue_progress: groups::queues(progress.iter().copied()),
-        history: history(cache, name, &progress),
+        history: record_history(cache, name, &progress),
         dead_letters,
         ..ConsumerGroupSnapshot::default()
     };
@@ -157,11 +169,13 @@ async fn page(
         snapshot.master_address_by_broker.insert(broker, address);
     }
 
+    // Diagnose the group. The two callbacks fetch the further data that the diagnosis needs: a
+    // member's running info, and the tags of a queue's newest messages.
     let group = snapshot
         .describe(
             |broker, client| async move {
-                let report = cache.consumer_running_info(&broker, name, &client).await;
-                report.value.as_deref().cloned()
+                let running_info = cache.consumer_running_info(&broker, name, &client).await;
+                running_info.value.as_deref().cloned()
             },
             |broker, queue| async move {
                 let tags = cache.newest_tags(&broker, &queue).await;
@@ -183,12 +197,13 @@ async fn page(
 }
 
 pub(super) async fn detail(Path(name): Path<String>, visit: ConsoleRequestContext) -> Response {
-    match page(&visit.cluster.reader(), &name).await {
+    match detail_page(&visit.cluster.reader(), &name).await {
         Ok(page) => visit.show("group.html", &page),
         Err(problem) => problem.show(&visit),
     }
 }
 
+/// Parses the target of an offset reset: `start`, `end`, or a time since 1970.
 fn reset_target(text: &str, locale: &DisplayLocale) -> Option<OffsetResetTarget> {
     match text {
         "start" => Some(OffsetResetTarget::Start),
@@ -208,7 +223,7 @@ struct OffsetResetPreviewPage {
     topics: Vec<String>,
     topic: String,
     to: String,
-    /// The time that `to` means.
+    /// The value of `to` in milliseconds since 1970, if it is a time.
     to_ms: Option<i64>,
     steps: Vec<OffsetResetPreviewRow>,
     skipped: i64,
@@ -216,12 +231,14 @@ struct OffsetResetPreviewPage {
     online: bool,
 }
 
+/// Serves the form for resetting a group's offsets. Once a topic and a target are chosen, the page
+/// also shows how the reset would move the offset of each queue. Nothing is changed.
 pub(super) async fn preview_reset(
     Path(group): Path<String>,
     visit: ConsoleRequestContext,
 ) -> Response {
     let cache = visit.cluster.reader();
-    let description = match page(&cache, &group).await {
+    let description = match detail_page(&cache, &group).await {
         Ok(page) => page.group,
         Err(problem) => return problem.show(&visit),
     };
@@ -241,9 +258,12 @@ pub(super) async fn preview_reset(
         "" => default_topic().cloned().unwrap_or_default(),
         chosen_topic => chosen_topic.to_owned(),
     };
-    let to = match visit.get("to") {
+
+    // The target is `start`, `end` or a time. The form sends `to=time`, with the time itself in a
+    // separate field.
+    let target_text = match visit.get("to") {
         "time" => visit.get("time"),
-        to => to,
+        target_text => target_text,
     };
 
     // Until a topic and a target are chosen, the page shows only the form.
@@ -251,7 +271,7 @@ pub(super) async fn preview_reset(
         group: group.clone(),
         topics: topics.into_iter().collect(),
         topic: topic.clone(),
-        to: to.to_owned(),
+        to: target_text.to_owned(),
         to_ms: None,
         steps: Vec::new(),
         skipped: 0,
@@ -260,14 +280,15 @@ pub(super) async fn preview_reset(
             .members
             .is_some_and(|members| !members.is_empty()),
     };
-    if to.is_empty() || topic.is_empty() {
+    if target_text.is_empty() || topic.is_empty() {
         return visit.show("reset.html", &preview);
     }
 
-    let Some(target) = reset_target(to, visit.locale()) else {
-        return ConsolePageError::no_time().show(&visit);
+    let Some(target) = reset_target(target_text, visit.locale()) else {
+        return ConsolePageError::invalid_time().show(&visit);
     };
-    // A relative time must not move between the preview and the reset.
+    // The page submits `preview.to` for the actual reset. Make it an absolute time, so that a
+    // relative time such as `-2h` does not move between the preview and the reset.
     if let OffsetResetTarget::Time(ms) = target {
         preview.to = ms.to_string();
         preview.to_ms = Some(ms);
@@ -292,11 +313,13 @@ pub(super) async fn preview_reset(
     }
 }
 
+/// Resets a group's offsets in the form's `topic` to the target in its `to` field, and shows the
+/// new offset of each queue.
 pub(super) async fn reset(Path(group): Path<String>, change: ChangeForm) -> Response {
     let topic = change.get("topic");
     let visit = &change.context;
     let Some(reset_position) = reset_target(change.get("to"), visit.locale()) else {
-        return ConsolePageError::no_time().show(visit);
+        return ConsolePageError::invalid_time().show(visit);
     };
 
     let cache = change.reader();
@@ -307,16 +330,21 @@ pub(super) async fn reset(Path(group): Path<String>, change: ChangeForm) -> Resp
         Ok(route) => route,
         Err(problem) => return problem.show(visit),
     };
+
+    // A slave would acknowledge the reset, but its master would never learn of it.
     if let Err(error) = require_masters(&route.broker_datas) {
         return ConsolePageError::bad_gateway(error).show(visit);
     }
 
     let admin = visit.cluster.admin();
+    let force = true; // Offsets may move forwards too.
+    let outcomes_by_broker = admin
+        .reset_offsets(&route, &group, topic, reset_position, force)
+        .await;
+
+    // The results page has one row for each queue that was reset, and one for each failed broker.
     let mut results = Vec::new();
-    for (broker, outcome) in admin
-        .reset_offsets(&route, &group, topic, reset_position, true)
-        .await
-    {
+    for (broker, outcome) in outcomes_by_broker {
         match outcome {
             Ok(queues) => results.extend(queues.into_iter().map(|reset| {
                 let target = format!("{broker} {}", reset.queue.queue_id);

@@ -21,11 +21,13 @@ pub(super) async fn parent(
         return None;
     }
 
+    // Ask each broker for its totals of the parent topic.
     let parent_requests = brokers.iter().map(async |broker| {
         let address = broker.address.as_ref()?;
         cache.parent_topic(address, topic).await.value
     });
 
+    // Ask each broker for the searched lite topic, if there is one.
     let brokers_to_search: &[TopicBrokerRow] = if searched_name.is_empty() {
         &[]
     } else {

@@ -118,7 +118,7 @@ fn format_bytes(bytes: f64) -> String {
 }
 
 /// Converts the `(time, value)` samples of a trend to the points of an SVG line that is 240 wide
-/// and 40 high. The vertical axis starts at 0.
+/// and 40 high. The bottom edge stands for the value 0. Returns `None` if there are no samples.
 fn svg_points(trend: &Value) -> Option<String> {
     let parse_sample = |sample: Value| -> Option<(f64, f64)> {
         let part = |index: usize| f64::try_from(sample.get_item_by_index(index).ok()?).ok();
@@ -130,6 +130,7 @@ fn svg_points(trend: &Value) -> Option<String> {
     let last_time = samples.last()?.0;
     let max_value = samples.iter().map(|sample| sample.1).fold(1.0, f64::max);
 
+    // In SVG, y grows downwards. A margin of 1 remains above and below the line.
     let to_point = |(time, value): &(f64, f64)| {
         let x = (time - first_time) / (last_time - first_time).max(1.0) * 240.0;
         format!("{x:.1},{:.1}", 39.0 - value / max_value * 38.0)
@@ -148,8 +149,9 @@ impl DisplayLocale {
         }
     }
 
-    /// Formats a duration with at most two units, such as `3 h 5 min`.
-    fn span(&self, ms: i64) -> String {
+    /// Formats a duration with its largest unit and the next smaller one, such as `3 h 5 min`. The
+    /// smaller unit is left out if its count is 0.
+    fn format_span(&self, ms: i64) -> String {
         const UNITS: [(i64, &str); 4] = [
             (86_400, "{} d"),
             (3_600, "{} h"),
@@ -175,7 +177,8 @@ impl DisplayLocale {
         parts.join(" ")
     }
 
-    fn exact(&self, ms: i64) -> Option<String> {
+    /// Formats a time as a date and a time of day in the user's time zone.
+    fn format_exact(&self, ms: i64) -> Option<String> {
         let time = Timestamp::from_millisecond(ms).ok()?;
         Some(
             time.to_zoned(self.zone.clone())
@@ -185,16 +188,16 @@ impl DisplayLocale {
     }
 
     /// Formats a time relative to now, such as `16 min ago`.
-    fn ago(&self, ms: i64) -> String {
+    fn format_relative(&self, ms: i64) -> String {
         let translate = |text| self.language.translate(text);
         match self.now_ms - ms {
             elapsed_ms if elapsed_ms < -1_000 => {
-                translate("in {}").replace("{}", &self.span(-elapsed_ms))
+                translate("in {}").replace("{}", &self.format_span(-elapsed_ms))
             }
             elapsed_ms if elapsed_ms < 2_000 => translate("just now").to_owned(),
             elapsed_ms => {
                 // Show only the larger unit, which is the first two words of the span.
-                let span = self.span(elapsed_ms);
+                let span = self.format_span(elapsed_ms);
                 let mut words = span.split(' ');
                 let larger_unit: Vec<&str> = words.by_ref().take(2).collect();
                 translate("{} ago").replace("{}", &larger_unit.join(" "))
@@ -211,8 +214,10 @@ impl DisplayLocale {
             return Some(self.now_ms);
         }
 
-        if let Some(past) = text.strip_prefix('-') {
-            let (number, unit) = past.split_at_checked(past.len().checked_sub(1)?)?;
+        // A relative time is a minus sign, a number, and a unit of one letter.
+        if let Some(relative_text) = text.strip_prefix('-') {
+            let (number, unit) =
+                relative_text.split_at_checked(relative_text.len().checked_sub(1)?)?;
             let unit_seconds = match unit {
                 "s" => 1,
                 "m" => 60,
@@ -231,6 +236,7 @@ impl DisplayLocale {
             return Some(ms);
         }
 
+        // Anything else must be a date. The parser expects a `T` before the time of day.
         let time: DateTime = text.replace(' ', "T").parse().ok()?;
         Some(
             time.to_zoned(self.zone.clone())
@@ -242,7 +248,8 @@ impl DisplayLocale {
 
     /// Adds the filters of this locale to `templates`.
     pub(super) fn add_to(&self, templates: &mut Environment<'static>) {
-        // `t` translates a text, and then replaces each `{}` with the next of `values`.
+        // `t` translates a text, and then replaces each `{}` with the next of `values`. A `{}`
+        // inside a value becomes `{ }`, so that the following value does not replace it.
         let language = self.language;
         templates.add_filter("t", move |text: String, values: Option<Vec<String>>| {
             let mut translation = language.translate(&text).to_owned();
@@ -253,7 +260,7 @@ impl DisplayLocale {
         });
 
         // The other filters show a placeholder if the value is missing or cannot be formatted.
-        let mut add = |name: &'static str, format: fn(&Self, &Value) -> Option<Value>| {
+        let mut add_formatter = |name: &'static str, format: fn(&Self, &Value) -> Option<Value>| {
             let locale = self.clone();
             templates.add_filter(name, move |value: Value| {
                 let formatted = match value.kind() {
@@ -264,31 +271,39 @@ impl DisplayLocale {
             });
         };
 
-        add("num", |_, value| {
+        add_formatter("num", |_, value| {
             Some(group_digits(i128::try_from(value.clone()).ok()?).into())
         });
-        add("rate", |_, value| {
+        add_formatter("rate", |_, value| {
             Some(format_rate(f64::try_from(value.clone()).ok()?).into())
         });
-        add("bytes", |_, value| {
+        add_formatter("bytes", |_, value| {
             Some(format_bytes(f64::try_from(value.clone()).ok()?).into())
         });
-        add("percent", |_, value| {
+        add_formatter("percent", |_, value| {
             Some(format!("{:.0} %", f64::try_from(value.clone()).ok()? * 100.0).into())
         });
-        add("span", |locale, value| {
-            Some(locale.span(i64::try_from(value.clone()).ok()?).into())
+        add_formatter("span", |locale, value| {
+            Some(
+                locale
+                    .format_span(i64::try_from(value.clone()).ok()?)
+                    .into(),
+            )
         });
-        add("exact", |locale, value| {
-            Some(locale.exact(i64::try_from(value.clone()).ok()?)?.into())
+        add_formatter("exact", |locale, value| {
+            Some(
+                locale
+                    .format_exact(i64::try_from(value.clone()).ok()?)?
+                    .into(),
+            )
         });
-        add("line", |_, value| Some(svg_points(value)?.into()));
+        add_formatter("line", |_, value| Some(svg_points(value)?.into()));
 
         // `when` shows the relative time and the exact time side by side.
-        add("when", |locale, value| {
+        add_formatter("when", |locale, value| {
             let ms = i64::try_from(value.clone()).ok()?;
-            let ago = locale.ago(ms);
-            let exact = locale.exact(ms)?;
+            let ago = locale.format_relative(ms);
+            let exact = locale.format_exact(ms)?;
             Some(Value::from_safe_string(format!(
                 r#"<span class="when">{ago} <time>{exact}</time></span>"#
             )))
@@ -372,7 +387,10 @@ mod tests {
         assert_eq!(reader.parse("2023-11-14T22:13"), Some(1_699_999_980_000));
         assert_eq!(reader.parse("2023-11-14 22:13:20"), Some(reader.now_ms));
         assert_eq!(reader.parse("soon"), None);
-        assert_eq!(reader.ago(reader.now_ms - 3_700_000), "1 小时前");
+        assert_eq!(
+            reader.format_relative(reader.now_ms - 3_700_000),
+            "1 小时前"
+        );
         assert_eq!(
             ConsoleLanguage::choose("fr, zh-CN;q=0.8, en"),
             ConsoleLanguage::Chinese

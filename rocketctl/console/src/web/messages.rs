@@ -21,7 +21,7 @@ use serde::Serialize;
 use super::mutation::ChangeForm;
 use super::request_context::{ConsolePageError, ConsoleRequestContext, internal_error};
 use super::topics::route;
-use crate::cache::{CacheReader, ClusterUnavailable, SEARCHES};
+use crate::cache::{CacheReader, ClusterUnavailable, SEARCHES_NAMESPACE};
 use crate::pages::messages::{
     self, LIMITS, MAX_DISPLAY_BYTES, MessageSearchResults, STREAMING_LIMITS,
 };
@@ -63,6 +63,7 @@ pub(super) async fn find(
     Ok(search.finish(admin).await)
 }
 
+/// Reads the search criteria from the query parameters. Fails if a time cannot be parsed.
 fn search_criteria(
     visit: &ConsoleRequestContext,
 ) -> Result<MessageSearchCriteria, ConsolePageError> {
@@ -71,9 +72,12 @@ fn search_criteria(
         text => visit
             .locale()
             .parse(text)
-            .ok_or_else(ConsolePageError::no_time),
+            .ok_or_else(ConsolePageError::invalid_time),
     };
     let from_ms = time_param("from", 0)?;
+
+    // The link "Load older messages" continues a search with `before` and `skip`. `before` then
+    // replaces the end of the time range.
     let to_ms = match visit.number("before") {
         Some(before_ms) => before_ms,
         None => time_param("to", i64::MAX)?,
@@ -88,6 +92,10 @@ fn search_criteria(
     })
 }
 
+/// Serves the message search page.
+///
+/// Without the query parameter `topic`, the page shows only the form. With `id`, it looks up that
+/// message id or key. Otherwise it scans the topic for messages that match the other parameters.
 pub(super) async fn search(visit: ConsoleRequestContext) -> Response {
     let topic = visit.get("topic").to_owned();
     let saved_searches = visit.cluster.reader().saved_searches().await.value;
@@ -121,7 +129,7 @@ pub(super) async fn search(visit: ConsoleRequestContext) -> Response {
         return visit.show("messages.html", &page);
     }
 
-    // A script gets all results at once.
+    // The scan may take long. A script, which asks for JSON, gets all results at the end.
     if visit.is_json() {
         page.found = match find(&visit, &route, &page.topic).await {
             Ok(results) => results,
@@ -157,9 +165,9 @@ pub(super) async fn save_search(change: ChangeForm) -> Response {
         let query = form_urlencoded::Serializer::new(String::new())
             .extend_pairs(&fields)
             .finish();
-        admin.put_kv(SEARCHES, name, &query).await
+        admin.put_kv(SEARCHES_NAMESPACE, name, &query).await
     } else {
-        admin.delete_kv(SEARCHES, name).await
+        admin.delete_kv(SEARCHES_NAMESPACE, name).await
     };
     change.context.cluster.invalidate("");
 
@@ -181,6 +189,7 @@ fn stream_results(
     page: MessageSearchPage,
     criteria: MessageSearchCriteria,
 ) -> Response {
+    // Render the page without results, and keep the part before the `MORE` marker.
     let page_top = match context.render("messages.html", &page) {
         Ok(text) => text.split(MORE).next().unwrap_or_default().to_owned(),
         Err(error) => return internal_error(&error),
@@ -196,7 +205,8 @@ fn stream_results(
         context,
     };
 
-    let chunks = stream::unfold(Some(search), async |state| Some(state?.next().await));
+    // The state of the stream is the search, or `None` once it has produced its last chunk.
+    let chunks = stream::unfold(Some(search), async |state| Some(state?.next_chunk().await));
     let whole_page = stream::once(future::ready(page_top)).chain(chunks);
     let body = Body::from_stream(whole_page.map(Ok::<_, Infallible>));
     (headers, body).into_response()
@@ -224,10 +234,14 @@ struct MessageSearchPageChunk<'a> {
 }
 
 impl StreamingMessageSearch {
-    /// Returns the next chunk of the page, and `self` unless this chunk is the last.
-    async fn next(mut self) -> (String, Option<Self>) {
+    /// Advances the search, and returns the next chunk of the page's HTML. Also returns `self` if
+    /// more chunks follow.
+    ///
+    /// The last chunk includes the bottom of the page. If rendering fails, the page ends early.
+    async fn next_chunk(mut self) -> (String, Option<Self>) {
         let is_finished = self.advance().await;
 
+        // Render the messages that have not been streamed yet.
         let results = self.search.as_ref().map(|search| &search.results);
         let messages = results.map_or(&[][..], |results| &results.messages);
         let chunk = MessageSearchPageChunk {
@@ -309,15 +323,18 @@ pub(super) async fn read(
     Ok((route, message))
 }
 
-/// Returns the trace records of the message `id`, for [`messages::MessageDetailPage::trace`].
-/// `broker` is the address of the broker that stores the message.
+/// Returns the trace records of the message `id`, oldest first. `broker_address` is the address of
+/// the broker that stores the message.
+///
+/// The list is empty if the trace topic does not exist. Returns `None` if that topic cannot be
+/// searched.
 async fn trace(
     visit: &ConsoleRequestContext,
     cache: &CacheReader,
-    broker: &str,
+    broker_address: &str,
     id: &str,
 ) -> Option<Vec<TraceRecord>> {
-    let config = cache.broker_config(broker).await.value;
+    let config = cache.broker_config(broker_address).await.value;
     let configured_topic = config
         .as_ref()
         .and_then(|values| values.get("msgTraceTopicName"));
@@ -327,10 +344,12 @@ async fn trace(
         return Some(Vec::new());
     };
 
+    // A trace message has the ids of the messages that it describes as its keys.
     let query = MessageKeyQuery::new(topic, MessageKeyKind::Key, id, MAX_TRACE_MESSAGES);
     let admin = visit.cluster.admin();
     let trace_messages = admin.query_topic(route, &query).await.ok()?;
 
+    // A record without a time of its own gets the time at which its trace message was sent.
     let mut records = Vec::new();
     for message in trace_messages {
         for mut record in message.trace_records(id) {
@@ -345,6 +364,7 @@ async fn trace(
     Some(records)
 }
 
+/// Serves the page of one message: its content, which groups have consumed it, and its trace.
 pub(super) async fn detail(
     Path(position): MessageDetailPathParams,
     visit: ConsoleRequestContext,
@@ -355,7 +375,7 @@ pub(super) async fn detail(
         Err(problem) => return problem.show(&visit),
     };
 
-    let broker = &position.1;
+    let (_, broker, ..) = &position;
     let address = select_broker_addr(&route, broker).unwrap_or_default();
     let admin = visit.cluster.admin();
     let (groups, trace) = future::join(
@@ -399,9 +419,10 @@ pub(super) async fn content(
         Err(_) => message.body.clone(),
     };
 
+    let (_, _, queue_id, queue_offset) = &position;
     let disposition = format!(
         "attachment; filename=\"message-{}-{}\"",
-        position.2, position.3
+        queue_id, queue_offset
     );
     let headers = [
         (CONTENT_TYPE, "application/octet-stream".to_owned()),

@@ -73,7 +73,7 @@ pub struct ConsoleSettings {
     /// It applies if the proxy does not send `X-Forwarded-Prefix`. See [`is_valid_base_path`].
     pub path_prefix: String,
     /// How often the credentials of a session are checked again with the brokers. The default is 30
-    /// s.
+    /// seconds.
     pub session_check_interval: Option<Duration>,
 }
 
@@ -131,7 +131,8 @@ fn token() -> io::Result<String> {
 }
 
 fn router(app: Arc<ConsoleAppState>) -> Router {
-    // Each layer applies only to the routes above it, so the later routes need no session.
+    // A layer applies only to the routes that were added before it. The pages therefore pass
+    // through `sign_in::check`, while the routes added afterwards need no session.
     let sign_in_limit = DefaultBodyLimit::max(MAX_SIGN_IN_FORM_BYTES);
     let routes = page_routes()
         .layer(map_request_with_state(app.clone(), sign_in::check))
@@ -198,7 +199,9 @@ fn page_routes() -> Router<Arc<ConsoleAppState>> {
         .fallback(request_context::not_found_page)
 }
 
-/// Checks the host name, and strips the proxy's prefix and the `.json` suffix from the path.
+/// Middleware that checks the host name, and strips the proxy's prefix and the `.json` suffix from
+/// the path. The request extensions [`ConsoleUrlPrefix`] and [`JsonRequested`] record what was
+/// stripped.
 async fn normalize_request(
     app: axum::extract::State<Arc<ConsoleAppState>>,
     mut request: Request,
@@ -208,11 +211,12 @@ async fn normalize_request(
     // Guard against DNS rebinding: any web site could otherwise read the pages by pointing one of
     // its own host names at this computer.
     let host = header(HOST).unwrap_or_default();
-    if app.is_loopback_only && !is_local(host, &app.settings.allowed_hosts) {
+    if app.is_loopback_only && !is_allowed_host(host, &app.settings.allowed_hosts) {
         let text = "This host name is not known. Start the console with --host NAME to use it.\n";
         return Err((StatusCode::MISDIRECTED_REQUEST, text).into_response());
     }
 
+    // A valid prefix in the proxy's header overrides the configured prefix.
     let prefix = header(HeaderName::from_static("x-forwarded-prefix"))
         .map(|prefix| prefix.trim_end_matches('/').to_owned())
         .filter(|prefix| is_valid_base_path(prefix))
@@ -241,6 +245,7 @@ fn normalize_path<'a>(full_path: &'a str, prefix: &str) -> (&'a str, bool) {
         .filter(|rest| rest.starts_with('/') || rest.is_empty())
         .unwrap_or(full_path);
 
+    // The page at `/` has no name to append the suffix to, so its JSON is at `/cluster.json`.
     let (path, wants_json) = match local_path.strip_suffix(".json") {
         Some("/cluster") => ("/", true),
         Some(stem) => (stem, true),
@@ -257,7 +262,7 @@ pub fn is_valid_base_path(text: &str) -> bool {
 }
 
 /// Returns whether a `Host` header names an IP address, `localhost`, or one of `allowed_hosts`.
-fn is_local(host: &str, allowed_hosts: &BTreeSet<String>) -> bool {
+fn is_allowed_host(host: &str, allowed_hosts: &BTreeSet<String>) -> bool {
     let is_ip_with_port = host.parse::<SocketAddr>().is_ok();
     let is_bare_ip = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     if is_ip_with_port || is_bare_ip {
@@ -339,10 +344,10 @@ mod tests {
             "[::1]",
             "laptop:1",
         ] {
-            assert!(is_local(host, &known), "{host}");
+            assert!(is_allowed_host(host, &known), "{host}");
         }
         for host in ["", "evil.example:8090", "localhost.evil.example"] {
-            assert!(!is_local(host, &known), "{host}");
+            assert!(!is_allowed_host(host, &known), "{host}");
         }
         assert!(
             is_valid_base_path("/a/mq-1")

@@ -55,7 +55,8 @@ impl FromRequest<Arc<ConsoleAppState>> for ChangeForm {
 /// The fields of a form that has passed the CSRF checks.
 pub(super) struct CsrfVerifiedForm(Vec<(String, String)>);
 
-/// Reads a form. It must come from the console's own origin, and contain one of the CSRF `tokens`.
+/// Reads a URL-encoded form from the body of `request`. The request must come from the console's
+/// own origin, and the form's `token` field must be one of the CSRF `tokens`.
 pub(super) async fn read(
     request: Request,
     headers: &HeaderMap,
@@ -84,7 +85,8 @@ pub(super) async fn read(
     let fields: Vec<(String, String)> = form_urlencoded::parse(&body).into_owned().collect();
 
     let token_field = fields.iter().find(|(name, _)| name == "token");
-    if token_field.is_none_or(|(_, token)| !tokens.contains(&token.as_str())) {
+    let has_valid_token = token_field.is_some_and(|(_, token)| tokens.contains(&token.as_str()));
+    if !has_valid_token {
         return Err(forbidden(
             "This page is from an earlier session. Load the page again.",
         ));
@@ -96,10 +98,13 @@ pub(super) async fn read(
 /// browsers add. A request without these headers passes.
 fn is_same_origin(headers: &HeaderMap) -> bool {
     let header = |name: HeaderName| headers.get(name)?.to_str().ok();
+
+    // `Sec-Fetch-Site` is `none` if the user has started the request, for example from a bookmark.
     if let Some(site) = header(HeaderName::from_static("sec-fetch-site")) {
         return site == "same-origin" || site == "none";
     }
 
+    // Without that header, compare `Origin` with the host to which the request was sent.
     let Some(origin) = header(ORIGIN) else {
         return true;
     };
@@ -151,6 +156,7 @@ impl ChangeForm {
         self.get(name).parse().ok()
     }
 
+    /// Responds with the page that shows the outcome of the change.
     pub(super) fn results(&self, results: &ChangeResultsPage) -> Response {
         self.context.show("results.html", results)
     }

@@ -14,20 +14,26 @@ use crate::{consumers, health_check};
 /// The maximum number of consumer groups on the overview page.
 const MAX_OVERVIEW_GROUPS: usize = 8;
 
+/// Serves the overview page: the brokers, the name servers, the health findings, and the first few
+/// consumer groups.
 pub(super) async fn cluster(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
-    // If no name server responds, the page is still shown, with that finding and its remedy.
+    // If no name server responds, continue with an empty cluster. The page then shows the health
+    // finding about the name servers, with its remedy.
     let cluster_info = cache.cluster_info().await.value.unwrap_or_default();
-    let groups = cluster_info.broker_addr_table.values();
-    let addresses: Vec<_> = groups
+    let broker_groups = cluster_info.broker_addr_table.values();
+    let addresses: Vec<_> = broker_groups
         .flat_map(|group| group.broker_addrs.values())
         .collect();
     let broker_count = addresses.len();
 
-    let report_requests = addresses
-        .into_iter()
-        .map(async |address| (address.clone(), cache.report(address, broker_count).await));
-    let (broker_reports, name_servers, servers, mut consumers) = futures::join!(
+    let report_requests = addresses.into_iter().map(async |address| {
+        (
+            address.clone(),
+            cache.broker_status(address, broker_count).await,
+        )
+    });
+    let (broker_reports, name_servers, server_observations, mut consumers) = futures::join!(
         join_all(report_requests),
         cache.name_servers(),
         health_check::observe_servers(&cache),
@@ -35,7 +41,8 @@ pub(super) async fn cluster(visit: ConsoleRequestContext) -> Response {
     );
     let reports: BTreeMap<_, _> = broker_reports.into_iter().collect();
 
-    let health = health_check::assess(servers, &consumers);
+    // Assess all consumer groups before cutting the list down to those that are shown.
+    let health = health_check::assess(server_observations, &consumers);
     consumers.groups.truncate(MAX_OVERVIEW_GROUPS);
 
     let page = pages::cluster::ClusterPage {
@@ -47,6 +54,7 @@ pub(super) async fn cluster(visit: ConsoleRequestContext) -> Response {
     visit.show("cluster.html", &page)
 }
 
+/// Serves one page of the list of producer groups, each with its connected producers.
 pub(super) async fn clients(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
     let masters = match cache.masters().await {
@@ -59,6 +67,8 @@ pub(super) async fn clients(visit: ConsoleRequestContext) -> Response {
         (broker.clone(), response)
     });
     let responses = join_all(requests).await;
+
+    // Masters without a response are left out here, and are listed as missing on the page.
     let producers_by_broker = responses
         .iter()
         .filter_map(|(broker, response)| Some((broker.clone(), response.value.as_deref()?)))
@@ -70,6 +80,7 @@ pub(super) async fn clients(visit: ConsoleRequestContext) -> Response {
         producers: producers.remove(name).unwrap_or_default(),
         name: name.clone(),
     });
+
     let page = clients::ProducersPage {
         groups: groups.collect(),
         missing: missing_brokers(
@@ -82,6 +93,7 @@ pub(super) async fn clients(visit: ConsoleRequestContext) -> Response {
     visit.show("clients.html", &page)
 }
 
+/// Serves the page about the messages that the masters have not yet released for delivery.
 pub(super) async fn waiting(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
     let masters = match cache.masters().await {
@@ -92,13 +104,14 @@ pub(super) async fn waiting(visit: ConsoleRequestContext) -> Response {
     let broker_count = masters.len();
     let requests = masters.iter().map(|(_, address)| {
         futures::future::join(
-            cache.report(address, broker_count),
+            cache.broker_status(address, broker_count),
             cache.pending_messages(address, broker_count),
         )
     });
     let responses = join_all(requests).await;
 
-    // For a broker that lacks either response, the error says whether it refused a request.
+    // Each broker gets `Ok` with both responses or, if either is missing, `Err` with whether the
+    // broker has refused a request.
     let mut brokers = Vec::new();
     for ((name, _), (report, stats)) in masters.into_iter().zip(&responses) {
         let values = report.value.as_deref().zip(stats.value.as_deref());

@@ -94,7 +94,11 @@ struct CachedAuthProxyUser {
 pub(super) struct AuthProxyUserCache(Mutex<HashMap<String, CachedAuthProxyUser>>);
 
 impl AuthProxyUserCache {
-    /// Returns the context of `user`, and fetches the user's password unless it is cached and fresh.
+    /// Returns the context of `user`, and fetches the user's password unless it is cached and
+    /// fresh.
+    ///
+    /// If the brokers are unavailable, a stale entry is still used. Any other failure, such as a
+    /// deleted or disabled user, removes the entry.
     pub(super) async fn viewer(
         &self,
         app: &ConsoleAppState,
@@ -108,10 +112,10 @@ impl AuthProxyUserCache {
             return Ok(user_context);
         }
 
-        let credentials = match (password(app, user).await, cached) {
+        let credentials = match (fetch_password(app, user).await, cached) {
             (Ok(password), _) => credentials(user, &password),
-            // While no broker responds, keep using the stale entry. The pages report the outage
-            // themselves.
+            // The brokers are unavailable, so keep using the stale entry. The pages report the
+            // outage themselves.
             (Err(problem), Some((user_context, _)))
                 if problem.status() == StatusCode::SERVICE_UNAVAILABLE =>
             {
@@ -132,7 +136,10 @@ impl AuthProxyUserCache {
         let unchanged_entry = users.get(user).filter(|e| e.credentials == credentials);
         let user_context = match unchanged_entry {
             Some(entry) => entry.user_context.clone(),
-            None => ConsoleUserContext::new(app, &credentials, true, None)?,
+            None => {
+                let is_proxy_authenticated = true;
+                ConsoleUserContext::new(app, &credentials, is_proxy_authenticated, None)?
+            }
         };
 
         let entry = CachedAuthProxyUser {
@@ -147,7 +154,10 @@ impl AuthProxyUserCache {
 
 /// Fetches the password of `user`. Tries each master in turn, because a new broker may not have all
 /// users yet.
-async fn password(app: &ConsoleAppState, user: &str) -> Result<String, ConsolePageError> {
+///
+/// Fails with status 403 if the user is unknown, disabled, or the console's own user. Fails with
+/// 503 if no master answers the request, and with 500 if a master withholds the password.
+async fn fetch_password(app: &ConsoleAppState, user: &str) -> Result<String, ConsolePageError> {
     if app.cluster.admin().client().signs_as(user) {
         let why = format!("{user} is the console's own user, and nobody else may use it.");
         return Err(ConsolePageError::new(StatusCode::FORBIDDEN, why));
@@ -160,6 +170,8 @@ async fn password(app: &ConsoleAppState, user: &str) -> Result<String, ConsolePa
         .await
         .map_err(ConsolePageError::offline)?;
 
+    // The first master that has the user decides. If none has the user, the response "no such user"
+    // takes precedence over a failed request.
     let mut failure = None;
     for (_, address) in &masters {
         match app.cluster.admin().user(address, user).await {

@@ -84,6 +84,8 @@ pub(super) fn credentials(user: &str, password: &str) -> Credentials {
     }
 }
 
+/// Everything that a handler knows about a request: its user, its query parameters, and how to
+/// present the response. Handlers call it `visit`.
 pub(super) struct ConsoleRequestContext {
     app: Arc<ConsoleAppState>,
     /// The cluster as the signed-in user sees it.
@@ -104,6 +106,11 @@ pub(super) struct ConsoleRequestContext {
 impl FromRequestParts<Arc<ConsoleAppState>> for ConsoleRequestContext {
     type Rejection = std::convert::Infallible;
 
+    /// Builds the context from the request's query and cookies, and from the extensions that the
+    /// middleware has added.
+    ///
+    /// `format` and the preferences are consumed here, so that `query` keeps only the parameters of
+    /// the page itself.
     async fn from_request_parts(
         parts: &mut Parts,
         app: &Arc<ConsoleAppState>,
@@ -151,17 +158,20 @@ impl FromRequestParts<Arc<ConsoleAppState>> for ConsoleRequestContext {
             now_ms: crate::cache::now_ms(),
         };
 
-        let viewer = parts.extensions.get::<ConsoleUserContext>();
+        // The sign-in middleware adds the user's context. Without one, the request uses the
+        // console's own credentials and CSRF token.
+        let user_context = parts.extensions.get::<ConsoleUserContext>();
         Ok(Self {
             app: app.clone(),
-            cluster: viewer
-                .map_or(&app.cluster, |viewer| &viewer.cluster)
+            cluster: user_context
+                .map_or(&app.cluster, |user_context| &user_context.cluster)
                 .clone(),
-            user: viewer.map(|viewer| viewer.user.clone()),
-            csrf_token: viewer
-                .map_or(&app.csrf_token, |viewer| &viewer.csrf_token)
+            user: user_context.map(|user_context| user_context.user.clone()),
+            csrf_token: user_context
+                .map_or(&app.csrf_token, |user_context| &user_context.csrf_token)
                 .clone(),
-            can_sign_out: viewer.is_some_and(|viewer| !viewer.is_proxy_authenticated),
+            can_sign_out: user_context
+                .is_some_and(|user_context| !user_context.is_proxy_authenticated),
             path: parts.uri.path().to_owned(),
             wants_json,
             locale,
@@ -237,7 +247,7 @@ impl ConsoleRequestContext {
         self.respond(StatusCode::OK, template, page)
     }
 
-    /// Responds like [`Self::show`], but with this status.
+    /// Responds like [`Self::show`], but with `status` instead of 200.
     pub(super) fn respond(
         &self,
         status: StatusCode,
@@ -294,6 +304,8 @@ impl ConsoleRequestContext {
         headers
     }
 
+    /// Renders `template` as HTML. The template sees `page` under the name `page`, along with the
+    /// filters of the user's locale and the globals that describe this request.
     pub(super) fn render(
         &self,
         template: &str,
@@ -304,7 +316,7 @@ impl ConsoleRequestContext {
 
         // `here(..)` returns the URL of this page with some query parameters changed. An empty
         // value removes its parameter.
-        let target = format!("{}{}", self.path_prefix, self.path);
+        let page_path = format!("{}{}", self.path_prefix, self.path);
         let current_query = self.query.clone();
         templates.add_function(
             "here",
@@ -314,12 +326,13 @@ impl ConsoleRequestContext {
                     query.insert(name.to_owned(), changes.get::<Value>(name)?.to_string());
                 }
                 query.retain(|_, value| !value.is_empty());
-                Ok(url_with_query(&target, &query))
+                Ok(url_with_query(&page_path, &query))
             },
         );
 
-        // These values are globals, because template macros cannot see the render context. The
-        // prefix needs no escaping; see `is_valid_base_path`.
+        // Pass the request's values as globals, because template macros cannot see the render
+        // context. The path prefix is marked as safe, because `is_valid_base_path` allows only
+        // characters that need no escaping.
         templates.add_global("base", Value::from_safe_string(self.path_prefix.clone()));
         templates.add_global("path", self.path.clone());
         templates.add_global("query", Value::from(Serde(&self.query)));
@@ -356,6 +369,7 @@ fn safe_redirect_target(to: &str) -> &str {
     if is_local_path { to } else { "/" }
 }
 
+/// Redirects the browser to the console's page `to`, which may already start with `prefix`.
 pub(super) fn redirect(prefix: &str, to: &str) -> Response {
     let path = safe_redirect_target(to.strip_prefix(prefix).unwrap_or(to));
     let location = format!("{prefix}{path}");
@@ -404,7 +418,7 @@ impl ConsolePageError {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, why.to_string())
     }
 
-    pub(super) fn no_time() -> Self {
+    pub(super) fn invalid_time() -> Self {
         Self::bad_request("This is not a time. Examples: 2026-12-24 18:00, -2h.")
     }
 
@@ -417,7 +431,7 @@ impl ConsolePageError {
     }
 
     /// Responds with this error as JSON, for scripts.
-    pub(super) fn data(&self) -> Response {
+    pub(super) fn json_response(&self) -> Response {
         (self.status, axum::Json(self)).into_response()
     }
 }

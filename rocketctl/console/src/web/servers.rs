@@ -31,6 +31,8 @@ pub(super) async fn name_servers(visit: ConsoleRequestContext) -> Response {
     )
 }
 
+/// Serves the page of the broker at `address`: its status, the other brokers of its group, and its
+/// config and statistics.
 pub(super) async fn broker(Path(address): Path<String>, visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
     let mut cluster_info = match cache.cluster_info().await.require() {
@@ -38,8 +40,8 @@ pub(super) async fn broker(Path(address): Path<String>, visit: ConsoleRequestCon
         Err(why) => return ConsolePageError::offline(why).show(&visit),
     };
 
-    // The address comes from a link and cannot be trusted. Send signed requests only to
-    // registered brokers.
+    // The address comes from a link and cannot be trusted, so send signed requests only if it
+    // belongs to a registered broker. Keep only that broker's group in `cluster_info`.
     let registered_groups = &mut cluster_info.broker_addr_table;
     registered_groups
         .retain(|_, group| group.broker_addrs.values().any(|member| *member == address));
@@ -52,7 +54,7 @@ pub(super) async fn broker(Path(address): Path<String>, visit: ConsoleRequestCon
     let report_requests = registered_group
         .broker_addrs
         .values()
-        .map(async |member| (member.clone(), cache.report(member, 1).await));
+        .map(async |member| (member.clone(), cache.broker_status(member, 1).await));
     let (member_reports, config) =
         join(join_all(report_requests), cache.broker_config(&address)).await;
     let reports: BTreeMap<_, _> = member_reports.into_iter().collect();
@@ -67,8 +69,9 @@ pub(super) async fn broker(Path(address): Path<String>, visit: ConsoleRequestCon
         return not_registered().show(&visit);
     };
 
+    // The query parameter `search` filters the config and the statistics by key.
     let search_text = visit.get("search").to_lowercase();
-    let matching = |values: &BTreeMap<String, String>| {
+    let filter_by_key = |values: &BTreeMap<String, String>| {
         let mut matches = values.clone();
         matches.retain(|key, _| key.to_lowercase().contains(&search_text));
         matches
@@ -82,8 +85,8 @@ pub(super) async fn broker(Path(address): Path<String>, visit: ConsoleRequestCon
         peers: group.brokers,
         not_ready_reason: report.and_then(|report| report.runtime.not_ready_reason.clone()),
         health: report.and_then(|report| report.runtime.health.clone()),
-        config: config.value.as_deref().map(matching),
-        statistics: report.map(|report| matching(&report.runtime.raw_table)),
+        config: config.value.as_deref().map(filter_by_key),
+        statistics: report.map(|report| filter_by_key(&report.runtime.raw_table)),
     };
     visit.show("broker.html", &page)
 }

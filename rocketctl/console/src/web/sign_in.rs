@@ -41,8 +41,8 @@ const MAX_SESSIONS_PER_USER: usize = 50;
 const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The maximum number of concurrent sign-in attempts. Together with [`FAILED_LOGIN_DELAY`], this
 /// limits how fast passwords can be guessed.
-const MAX_ATTEMPTS: usize = 64;
-/// How long a sign-in attempt waits for one of the [`MAX_ATTEMPTS`] permits.
+const MAX_CONCURRENT_SIGN_INS: usize = 64;
+/// How long a sign-in attempt waits for one of the [`MAX_CONCURRENT_SIGN_INS`] permits.
 const ATTEMPT_QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the response to a wrong password is delayed.
 const FAILED_LOGIN_DELAY: Duration = Duration::from_secs(1);
@@ -67,14 +67,14 @@ impl Default for ConsoleSessionStore {
     fn default() -> Self {
         Self {
             by_cookie: Mutex::default(),
-            sign_in_permits: Semaphore::new(MAX_ATTEMPTS),
+            sign_in_permits: Semaphore::new(MAX_CONCURRENT_SIGN_INS),
         }
     }
 }
 
 impl ConsoleSessionStore {
-    /// Returns the session that matches the predicate, and marks it as used. Also removes all expired
-    /// sessions.
+    /// Returns the session for which `is_match` holds, and marks it as used. `is_match` gets each
+    /// session with its key. Also removes all expired sessions.
     fn find(&self, is_match: impl Fn(&str, &ConsoleSession) -> bool) -> Option<ConsoleSession> {
         let mut sessions = self.by_cookie.lock();
         sessions.retain(|_, session| session.last_used_at.elapsed() < SESSION_IDLE_TIMEOUT);
@@ -100,6 +100,9 @@ impl ConsoleSessionStore {
         }
 
         let is_refused = is_refused(app, &session.user_context).await;
+
+        // The outcome of the check applies to every session with these credentials: they all end,
+        // or they all count as verified.
         self.by_cookie.lock().retain(|_, other| {
             let has_same_credentials = other.credentials == session.credentials;
             if has_same_credentials {
@@ -110,21 +113,24 @@ impl ConsoleSessionStore {
         (!is_refused).then_some(session.user_context)
     }
 
-    /// Starts a session, and returns the key for its cookie and its user.
+    /// Starts a session, and returns the key for its cookie and the user's context. If a limit on
+    /// sessions is reached, another session is evicted.
     fn begin(
         &self,
         app: &ConsoleAppState,
         credentials: Credentials,
     ) -> Result<(String, ConsoleUserContext), ConsolePageError> {
-        // All sessions of a user share the responses of the brokers.
+        // Sessions with the same credentials share one cache of the brokers' responses.
         let existing_session = self.find(|_, session| session.credentials == credentials);
-        let cluster = existing_session.map(|session| session.user_context.cluster);
-        let viewer = ConsoleUserContext::new(app, &credentials, false, cluster)?;
+        let shared_cache = existing_session.map(|session| session.user_context.cluster);
+        let is_proxy_authenticated = false;
+        let user_context =
+            ConsoleUserContext::new(app, &credentials, is_proxy_authenticated, shared_cache)?;
 
         let key = secret()?;
         let session = ConsoleSession {
             credentials,
-            user_context: viewer.clone(),
+            user_context: user_context.clone(),
             last_used_at: Instant::now(),
             verified_at: Instant::now(),
         };
@@ -140,12 +146,13 @@ impl ConsoleSessionStore {
                 )
             })
             .collect();
-        if let Some(evicted_key) = session_to_end(&sessions, &viewer.user).map(str::to_owned) {
+        if let Some(evicted_key) = session_to_end(&sessions, &user_context.user).map(str::to_owned)
+        {
             sessions_by_key.remove(&evicted_key);
         }
 
         sessions_by_key.insert(key.clone(), session);
-        Ok((key, viewer))
+        Ok((key, user_context))
     }
 }
 
@@ -153,25 +160,27 @@ impl ConsoleSessionStore {
 ///
 /// Each element of `sessions` is a session's key, its user, and the time of its last use.
 fn session_to_end<'a>(sessions: &[(&'a str, &str, Instant)], user: &str) -> Option<&'a str> {
-    let mut counts: HashMap<&str, usize> = HashMap::new();
+    let mut counts_by_user: HashMap<&str, usize> = HashMap::new();
     for (_, owner, _) in sessions {
-        *counts.entry(owner).or_default() += 1;
+        *counts_by_user.entry(owner).or_default() += 1;
     }
 
-    let is_at_limit = counts.get(user) >= Some(&MAX_SESSIONS_PER_USER);
-    if !is_at_limit && sessions.len() < MAX_SESSIONS {
+    let is_at_user_limit = counts_by_user.get(user) >= Some(&MAX_SESSIONS_PER_USER);
+    if !is_at_user_limit && sessions.len() < MAX_SESSIONS {
         return None;
     }
 
+    // A user at the per-user limit loses their own least recently used session. At the overall
+    // limit, the user with the most sessions does.
     let candidates = sessions
         .iter()
-        .filter(|(_, owner, _)| !is_at_limit || *owner == user);
-    let evicted =
-        candidates.min_by_key(|(_, owner, last_used_at)| (Reverse(counts[owner]), *last_used_at));
+        .filter(|(_, owner, _)| !is_at_user_limit || *owner == user);
+    let evicted = candidates
+        .min_by_key(|(_, owner, last_used_at)| (Reverse(counts_by_user[owner]), *last_used_at));
     evicted.map(|(key, ..)| *key)
 }
 
-/// Returns whether at least one master rejects the user and none accepts them. One rejection is not
+/// Returns whether at least one master refuses the user and none accepts them. One refusal is not
 /// enough, because a new master may not have all users yet.
 async fn is_refused(app: &ConsoleAppState, viewer: &ConsoleUserContext) -> bool {
     let masters = app.cluster.reader().masters().await.unwrap_or_default();
@@ -193,6 +202,10 @@ async fn is_refused(app: &ConsoleAppState, viewer: &ConsoleUserContext) -> bool 
 
 /// Middleware that lets only authenticated requests pass if signing in is required. Adds the user's
 /// context to the request.
+///
+/// The user is identified by the proxy's header, the session cookie, or HTTP Basic authentication,
+/// in this order. Without a user, a request for JSON gets status 401, and a browser is redirected
+/// to the sign-in page.
 pub(super) async fn check(
     State(app): State<Arc<ConsoleAppState>>,
     mut request: Request,
@@ -201,6 +214,7 @@ pub(super) async fn check(
         return Ok(request);
     }
 
+    // If the proxy has named a user, there is no fallback to the other methods.
     if let Some(user) = proxy::user(&app, &request) {
         return match app.proxy_users.viewer(&app, &user).await {
             Ok(viewer) => {
@@ -232,7 +246,7 @@ pub(super) async fn check(
     {
         match authenticate_script(&app, credentials).await {
             Ok(script_user) => viewer = Some(script_user),
-            Err(problem) => return Err(problem.data()),
+            Err(problem) => return Err(problem.json_response()),
         }
     }
 
@@ -242,7 +256,7 @@ pub(super) async fn check(
     }
     if wants_json {
         let why = "Sign in with a user of the brokers, for example with curl --user NAME.";
-        return Err(ConsolePageError::new(StatusCode::UNAUTHORIZED, why).data());
+        return Err(ConsolePageError::new(StatusCode::UNAUTHORIZED, why).json_response());
     }
     Err(redirect_to_sign_in(&request))
 }
@@ -287,11 +301,13 @@ fn basic_credentials(headers: &HeaderMap) -> Option<Credentials> {
     Some(credentials(user, password))
 }
 
-/// Starts a session if a broker accepts the credentials. Returns the session's key and its user.
+/// Starts a session if any master confirms the credentials. Returns the session's key and its user.
 async fn authenticate(
     app: &ConsoleAppState,
     credentials: Credentials,
 ) -> Result<(String, ConsoleUserContext), ConsolePageError> {
+    // The permit is held during the delay after a wrong password too, which limits how fast
+    // passwords can be guessed.
     let acquire_permit = tokio::time::timeout(
         ATTEMPT_QUEUE_TIMEOUT,
         app.sessions.sign_in_permits.acquire(),
@@ -311,9 +327,11 @@ async fn authenticate(
     let checks = masters
         .iter()
         .map(|(_, address)| admin.sign_in(address, credentials.clone()));
+
+    // Masters whose request has failed are ignored.
     let responses: Vec<_> = join_all(checks).await.into_iter().flatten().collect();
 
-    if responses.contains(&CredentialCheckOutcome::Known) {
+    if responses.contains(&CredentialCheckOutcome::Valid) {
         return app.sessions.begin(app, credentials);
     }
     if responses.contains(&CredentialCheckOutcome::Refused) {
@@ -322,6 +340,8 @@ async fn authenticate(
         return Err(ConsolePageError::new(StatusCode::UNAUTHORIZED, why));
     }
 
+    // No master has checked the credentials: either none has responded, or all that have responded
+    // accept any credentials.
     let why = if responses.is_empty() {
         "No broker answers, so nobody can sign in."
     } else {
@@ -345,6 +365,8 @@ pub(super) async fn page(visit: ConsoleRequestContext) -> Response {
     visit.show("sign_in.html", &page)
 }
 
+/// Handles the sign-in form. On success, sets the session cookie and redirects to the page in the
+/// form's `to` field. Otherwise shows the form again, with the error.
 pub(super) async fn log_in(
     State(app): State<Arc<ConsoleAppState>>,
     visit: ConsoleRequestContext,

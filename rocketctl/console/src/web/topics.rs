@@ -44,6 +44,8 @@ pub(super) async fn stats(
     join_all(requests).await.into_iter().collect()
 }
 
+/// Serves one page of the list of topics. It shows only the kind of topics that the query parameter
+/// `selected_kind` selects, by default the normal ones.
 pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
     let (topic_list, cluster_info) = futures::join!(cache.topics(), cache.cluster_info());
@@ -52,7 +54,7 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
         Err(why) => return ConsolePageError::offline(why).show(&visit),
     };
 
-    let kind = match visit.get("kind") {
+    let selected_kind = match visit.get("kind") {
         "retry" => "retry",
         "deadLetters" => "deadLetters",
         "system" => "system",
@@ -73,14 +75,14 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
             TopicKind::DeadLetters => "deadLetters",
             TopicKind::System => "system",
         };
-        topic_kind == kind
+        topic_kind == selected_kind
     };
     let paged = visit.paginate(all_names.iter().filter(has_selected_kind).cloned());
 
     let rows = paged.names.iter().map(|name| topic_row(&cache, name));
     let page = topics::TopicListPage {
         topics: join_all(rows).await,
-        kind,
+        kind: selected_kind,
         paged,
     };
     visit.show("topics.html", &page)
@@ -163,8 +165,8 @@ async fn lag_by_queue(
     lags
 }
 
-/// Collects the data of a topic's page.
-async fn page(
+/// Collects the data of a topic's page: its brokers, its queues, and the groups that consume it.
+async fn detail_page(
     visit: &ConsoleRequestContext,
     cache: &CacheReader,
     name: &str,
@@ -181,12 +183,12 @@ async fn page(
     );
 
     // The queues show the lag of the selected group, which is the first group by default.
-    let group = match visit.get("group") {
+    let selected_group = match visit.get("group") {
         "" => groups.first().cloned(),
         selected => groups.get(selected).cloned(),
     };
-    let lags = match &group {
-        Some(group) => lag_by_queue(cache, &brokers, group).await,
+    let lags = match &selected_group {
+        Some(selected_group) => lag_by_queue(cache, &brokers, selected_group).await,
         None => BTreeMap::new(),
     };
     let queues = topics::queues(&stats, &lags);
@@ -208,14 +210,14 @@ async fn page(
         queues,
         groups: groups.into_iter().collect(),
         knows_all_groups,
-        group,
+        group: selected_group,
         sendable: kind == TopicKind::Normal,
         lite,
     })
 }
 
 pub(super) async fn detail(Path(name): Path<String>, visit: ConsoleRequestContext) -> Response {
-    match page(&visit, &visit.cluster.reader(), &name).await {
+    match detail_page(&visit, &visit.cluster.reader(), &name).await {
         Ok(page) => visit.show("topic.html", &page),
         Err(problem) => problem.show(&visit),
     }
@@ -231,12 +233,14 @@ struct DeleteTopicPreview {
     unconsumed: Vec<(String, Option<i64>)>,
 }
 
+/// Serves the confirmation page for deleting a topic, with the number of messages that each of its
+/// groups has not consumed yet.
 pub(super) async fn preview_delete(
     Path(name): Path<String>,
     visit: ConsoleRequestContext,
 ) -> Response {
     let cache = visit.cluster.reader();
-    let topic = match page(&visit, &cache, &name).await {
+    let topic = match detail_page(&visit, &cache, &name).await {
         Ok(topic) => topic,
         Err(problem) => return problem.show(&visit),
     };
@@ -249,7 +253,8 @@ pub(super) async fn preview_delete(
         let requests = addresses.map(|address| cache.progress(address, group, DETAIL_TTL));
         let responses = join_all(requests).await;
 
-        // The sum is unknown unless every broker has responded.
+        // Add up the group's lag in this topic. A broker without a response yields `None`, which
+        // makes the whole sum `None`.
         let broker_lags = responses.iter().map(|response| {
             let queues = response.value.as_ref()?.stats.offset_table.iter();
             let topic_queues = queues.filter(|(queue, _)| queue.topic == name);
@@ -262,6 +267,7 @@ pub(super) async fn preview_delete(
     visit.show("delete.html", &DeleteTopicPreview { topic, unconsumed })
 }
 
+/// Deletes a topic from all masters and name servers, if the user has typed its name to confirm.
 pub(super) async fn delete(Path(name): Path<String>, change: ChangeForm) -> Response {
     if change.get("name") != name {
         return ConsolePageError::bad_request("Type the name of the topic to delete it.")
@@ -290,8 +296,9 @@ pub(super) async fn delete(Path(name): Path<String>, change: ChangeForm) -> Resp
     ))
 }
 
-/// Returns a patch with the topic settings that are filled in on the form.
-fn settings(change: &ChangeForm) -> Result<TopicConfigPatch, ConsolePageError> {
+/// Returns a patch with the topic settings that are filled in on the form. An empty field leaves
+/// its setting unchanged. Fails if the number of queues is invalid.
+fn patch_from_form(change: &ChangeForm) -> Result<TopicConfigPatch, ConsolePageError> {
     let queues = change
         .number::<i32>("queues")
         .filter(|queues| (1..=MAX_QUEUES).contains(queues));
@@ -327,7 +334,7 @@ async fn plan(
     name: &str,
     masters: &BTreeMap<String, String>,
 ) -> Result<Vec<BrokerTopicConfigDiff>, ConsolePageError> {
-    let patch = settings(change)?;
+    let patch = patch_from_form(change)?;
     let addresses = Vec::from_iter(masters.values().cloned());
     let default_config = TopicConfig::new(name, DEFAULT_QUEUES, PERM_READ | PERM_WRITE);
     let admin = change.context.cluster.admin();
@@ -356,6 +363,7 @@ async fn apply(
     ))
 }
 
+/// Creates a topic on all masters. Fails if any of them has the topic already.
 pub(super) async fn create(change: ChangeForm) -> Response {
     let name = change.get("name");
     if let Err(problem) = check_name(name) {
@@ -379,6 +387,8 @@ pub(super) async fn create(change: ChangeForm) -> Response {
     problem.show(&change.context)
 }
 
+/// Changes the settings of a topic on the brokers that have it. A change that hides messages from
+/// consumers must be confirmed with the form's `hide` field.
 pub(super) async fn change(Path(name): Path<String>, change: ChangeForm) -> Response {
     let masters = match route(&change.reader(), &name).await {
         Ok(route) => route_brokers(&route),
@@ -417,6 +427,7 @@ pub(super) enum ConsoleSendError {
     NotAcknowledged { detail: String },
 }
 
+/// Sends the test message that the form describes to the topic `name`, and shows the outcome.
 pub(super) async fn send(Path(name): Path<String>, change: ChangeForm) -> Response {
     let cache = change.reader();
     let route = match route(&cache, &name).await {
@@ -428,7 +439,8 @@ pub(super) async fn send(Path(name): Path<String>, change: ChangeForm) -> Respon
     let now_ms = u64::try_from(crate::cache::now_ms()).unwrap_or(0);
     let admin = change.context.cluster.admin();
 
-    // A lite topic determines its queue. For other messages, the clock picks an arbitrary one.
+    // Choose the queue. A message for a lite topic must go to that lite topic's queue. For any
+    // other message, the clock picks an arbitrary queue.
     let destination = match change.get("lite") {
         "" => queues
             .get(usize::try_from(now_ms).unwrap_or(0) % queues.len().max(1))
@@ -451,7 +463,7 @@ pub(super) async fn send(Path(name): Path<String>, change: ChangeForm) -> Respon
     let response = send_to(admin, PRODUCER, queue, address, &properties, body).await;
 
     // Link to the new message, or back to the topic if the request has failed.
-    let back = match &response {
+    let back_link = match &response {
         Ok(sent) => format!(
             "/messages/{}/{}/{}/{}",
             encoded(&name),
@@ -462,6 +474,7 @@ pub(super) async fn send(Path(name): Path<String>, change: ChangeForm) -> Respon
         Err(_) => format!("/topics/{}", encoded(&name)),
     };
 
+    // The broker's response is a success only if its status acknowledges the message.
     let result = response.map_err(ConsoleSendError::from).and_then(|sent| {
         let detail = format!("{}, offset {}", sent.status, sent.header.queue_offset);
         send_outcome(&sent, detail)
@@ -470,7 +483,7 @@ pub(super) async fn send(Path(name): Path<String>, change: ChangeForm) -> Respon
     change.results(&ChangeResultsPage::new(
         "Send message",
         &name,
-        back,
+        back_link,
         vec![TargetOutcome::new(target, result)],
     ))
 }
@@ -512,6 +525,7 @@ pub(super) fn encoded(name: &str) -> String {
 }
 
 /// Lists the outcome of a topic change on each of `brokers`, and then on the name servers.
+/// `brokers` must be in the order of the report's `broker_results`.
 fn outcomes<T>(brokers: Vec<String>, report: TopicChangeResultsByServer<T>) -> Vec<TargetOutcome> {
     let name_servers = report
         .name_server_result

@@ -55,8 +55,11 @@ impl HelperPlanner<'_> {
         Ok(SocketAddr::new(pod.ip, sidecar_port(self.addresses, pod)?).to_string())
     }
 
-    /// Plans the local process for the container with this name, or returns `None` if the pod has
-    /// no such container.
+    /// Plans the local process for the operator's container with this name, or returns `None` if
+    /// the pod has no such container.
+    ///
+    /// The process gets the container's environment and arguments, with local replacements for S3
+    /// buckets, the listen address and mounted paths.
     pub(super) fn plan(&self, name: &str) -> Result<Option<HelperContainerSpec>> {
         let spec = pod_spec(self.pod)?;
         let mut containers = spec
@@ -111,8 +114,9 @@ impl HelperPlanner<'_> {
         Ok(Some(local))
     }
 
-    /// Gives the restore process the sidecar addresses of all group members but the first, and the
-    /// files of its ConfigMap.
+    /// Gives the restore process the files of its ConfigMap, and the sidecar addresses of the other
+    /// members of its group. Only the member with ordinal 0 contacts the others, so the list starts
+    /// at ordinal 1.
     fn add_restore_inputs(&self, local: &mut HelperContainerSpec, spec: &PodSpec) -> Result<()> {
         let group = self
             .all_pods

@@ -47,18 +47,22 @@ struct SecurityStep {
     admin: Arc<dyn ClusterAdmin>,
 }
 
-/// Whether it is safe to proceed based on health probes alone. Servers refuse to report their
-/// status if their access control was configured by hand. Without reports, it is never safe to
-/// remove a group or to change a group that elects its master.
+/// Whether the reconcile may proceed based on health probes alone, without the servers' status
+/// reports. Servers refuse to report if their access control was configured by hand.
+///
+/// Probes suffice only if no group elects its master, no migration or removal of a group is in
+/// progress, and all pods are ready.
 fn probes_suffice(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> bool {
-    cluster.mode != ClusterMode::DLedger
-        && !cluster.failover.is_wanted()
-        && cluster.broker.migration.is_none()
-        && recorded_controllers(&cluster.name, observed).is_none()
-        && observed
-            .groups()
-            .all(|group| cluster.broker.desired_groups.contains(&group))
-        && observed.pods.iter().all(|p| p.ready && !p.terminating)
+    let has_elections = cluster.mode == ClusterMode::DLedger
+        || cluster.failover.is_wanted()
+        || recorded_controllers(&cluster.name, observed).is_some();
+    let is_migrating = cluster.broker.migration.is_some();
+    let keeps_all_groups = observed
+        .groups()
+        .all(|group| cluster.broker.desired_groups.contains(&group));
+    let are_all_ready = observed.pods.iter().all(|p| p.ready && !p.terminating);
+
+    !has_elections && !is_migrating && keeps_all_groups && are_all_ready
 }
 
 /// Describes the removal of a broker group and its remedy, if the removal cannot continue without
@@ -66,7 +70,7 @@ fn probes_suffice(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) ->
 fn scale_in_problem(plan: &ReconcilePlan) -> Option<String> {
     let group = plan.scaling.scale_in.as_ref()?;
     let is_stuck = group
-        .left
+        .backlog
         .as_ref()
         .is_some_and(ScaleInBlockingBacklog::is_stuck);
     let remedy = match group.remedy.as_deref() {
@@ -78,10 +82,10 @@ fn scale_in_problem(plan: &ReconcilePlan) -> Option<String> {
 }
 
 impl Supervisor {
-    /// Reconciles until the cluster matches the manifest, then applies its topics, consumer groups and
-    /// users.
+    /// Reconciles until the cluster matches the manifest, then applies its topics, consumer groups
+    /// and users. Fails if the planner refuses the change or has rolled it back.
     pub(super) async fn apply(&mut self, manifest: &ClusterManifest) -> Result<()> {
-        let is_first = self.applied_resource.is_none();
+        let is_first_manifest = self.applied_resource.is_none();
         self.applied_resource = Some(manifest.resource.clone());
 
         // Pausing, hibernation and the image check do not apply to a local cluster.
@@ -91,17 +95,21 @@ impl Supervisor {
             skip_image_check: true,
             ..manifest.cluster.clone()
         };
-        if is_first {
+
+        if is_first_manifest {
             self.restore_groups(&cluster)?;
         }
+
+        // A cancelled call may have left pods behind that are no longer desired.
         self.remove_surplus_pods().await;
 
         let mut step = self.begin_step(manifest, &self.observe_pods())?;
         let final_plan = self
-            .converge(manifest, &cluster, &mut step, is_first)
+            .converge(manifest, &cluster, &mut step, is_first_manifest)
             .await?;
         self.apply_metadata(manifest, &step).await?;
 
+        // The cluster also converges if the change was rolled back, but the user must be told.
         if let Some(refusal) = final_plan
             .refusals
             .iter()
@@ -114,16 +122,18 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Repeats observing, planning and executing until nothing is left to do, and returns the last plan.
+    /// Repeats observing, planning and executing until nothing is left to do, and returns the last
+    /// plan. Fails if the planner puts all changes on hold.
     ///
-    /// `step` is advanced as security settings are rolled out. `is_first` says whether this is the
-    /// first manifest since the supervisor started.
+    /// `cluster` is the manifest's spec, adapted to running locally. `step` is advanced as security
+    /// settings are rolled out. `is_first_manifest` says whether this is the first manifest since
+    /// the supervisor started.
     async fn converge(
         &mut self,
         manifest: &ClusterManifest,
         cluster: &ValidatedClusterSpec,
         step: &mut SecurityStep,
-        is_first: bool,
+        is_first_manifest: bool,
     ) -> Result<ReconcilePlan> {
         let mut last_reported_at = Instant::now();
         loop {
@@ -136,7 +146,8 @@ impl Supervisor {
             observe(&*step.admin, cluster, &mut observed).await;
             self.adapt_reports(&mut observed);
 
-            // Fall back to the health probes if ready servers keep refusing to report.
+            // Normally every ready server reports its status. If one keeps refusing, the planner
+            // would wait forever, so fall back to the health probes where that is safe.
             if observed.pods.iter().all(|p| !p.ready || p.server.is_some()) {
                 last_reported_at = Instant::now();
             }
@@ -149,7 +160,7 @@ impl Supervisor {
             }
 
             let mut plan = plan(cluster, &observed);
-            if plan.held
+            if plan.is_on_hold
                 && let Some(refusal) = plan.refusals.first()
             {
                 bail!(refusal.message.clone());
@@ -164,20 +175,25 @@ impl Supervisor {
             for restart in plan.restarts() {
                 self.restart(&restart.pod);
             }
+
+            // A plan for a new cluster has no restarts, so restart outdated pods here, one at a
+            // time.
             if probes_only && let Some(pod) = self.next_outdated(cluster, &observed) {
                 self.restart(&pod);
                 continue;
             }
 
-            // The initial start is also complete as soon as all probes succeed.
-            let has_started = is_first && observed.pods.iter().all(|p| p.ready && !p.terminating);
+            // Ignore what the planner still waits for if the probes are all that we have, or if
+            // this is the initial start and all pods are ready.
+            let has_started =
+                is_first_manifest && observed.pods.iter().all(|p| p.ready && !p.terminating);
             if probes_only || has_started {
                 plan.waiting = Waits::default();
             }
             self.report_progress(&plan, report);
 
             let is_finished = plan.is_converged()
-                && plan.configure.is_empty()
+                && plan.config_updates.is_empty()
                 && plan.cluster.broker.staged.is_empty()
                 && plan.cluster.failover.is_settled();
             if is_finished {
@@ -195,8 +211,9 @@ impl Supervisor {
         }
     }
 
-    /// The next pod to restart, slaves before their master. A broker that returns no reports also
-    /// needs a restart to pick up changed dynamic keys.
+    /// The next pod to restart when only probes are available, slaves before their master. A pod is
+    /// outdated if its spec has changed in a way that needs a restart, or if its dynamic keys have
+    /// changed and it returns no reports, so that they cannot be set at runtime.
     fn next_outdated(
         &self,
         cluster: &ValidatedClusterSpec,
@@ -205,14 +222,18 @@ impl Supervisor {
         desired_pods(cluster).into_iter().find_map(|desired| {
             let pod = observed.pod(&desired.pod)?;
             let handle = self.pods.get(&desired.pod)?;
-            let lacks_keys = pod.server.is_none() && handle.spec_at_start != handle.pod;
-            (pod.revision.is_none() || lacks_keys).then_some(desired.pod)
+            let needs_restart = pod.revision.is_none();
+            let lacks_dynamic_keys = pod.server.is_none() && handle.spec_at_start != handle.pod;
+            (needs_restart || lacks_dynamic_keys).then_some(desired.pod)
         })
     }
 
-    /// Restores the broker groups of the previous run. That way, a group that is added to a stopped
-    /// cluster also gets the topics, and an unfinished removal continues. Failover is also
-    /// restored, because it can only be turned on or off in a running cluster.
+    /// Rebuilds the applied objects from the broker groups, failover stage and migration of the
+    /// previous run, if there was one.
+    ///
+    /// The planner then sees the new manifest as a change to a running cluster: a group that was
+    /// added meanwhile gets the topics, an unfinished removal continues, and failover is turned on
+    /// or off in the usual stages.
     fn restore_groups(&mut self, cluster: &ValidatedClusterSpec) -> Result<()> {
         if let Some(groups) = self.directory.groups()? {
             let mut previous = cluster.clone();
@@ -232,7 +253,8 @@ impl Supervisor {
     }
 
     /// Begins the next security step: stores the Secrets that the servers need for it, and creates
-    /// an admin client that uses them.
+    /// an admin client that uses them. It also publishes a new revision of the state, which
+    /// `rocketctl up` waits for.
     fn begin_step(
         &self,
         manifest: &ClusterManifest,
@@ -241,7 +263,7 @@ impl Supervisor {
         let mut cluster = manifest.cluster.clone();
         cluster.security = effective_security(&cluster, observed);
         let path = &self.directory.path;
-        let users = manifest.metadata_objects.users();
+        let users = manifest.metadata_objects.user_names_by_secret();
         let now = jiff::Timestamp::now().as_second();
         let secrets = secrets::prepare(path, &cluster, &manifest.secrets, &users, now, true)?;
 
@@ -255,6 +277,7 @@ impl Supervisor {
         access.complete(&mut config)?;
 
         self.status_store.change(|s| {
+            // Revision 0 is the initial start, which keeps the phase `Starting`.
             if s.revision > 0 {
                 s.phase = LocalClusterPhase::Updating;
             }
@@ -298,11 +321,14 @@ impl Supervisor {
                 .iter()
                 .map(|pod| (pod.name.clone(), pod.address.ip().to_string()))
                 .collect(),
-            takes_update: true,
+            may_apply_update: true,
             ..ObservedCluster::default()
         }
     }
 
+    /// Describes a local pod as Kubernetes would, or returns `None` if it is not running or no
+    /// longer desired. A pod that needs a restart has no revision, so the planner sees it as
+    /// outdated.
     fn observe_pod(&self, state: &LocalPodState) -> Option<ObservedPod> {
         let handle = self.pods.get(&state.name)?;
         let pod = &handle.pod;
@@ -317,10 +343,10 @@ impl Supervisor {
                 .then(|| CURRENT_REVISION.to_owned()),
             ready: state.phase == LocalPodPhase::Ready,
             terminating: state.revision != handle.revision,
-            trouble: (state.phase == LocalPodPhase::BackOff).then(|| state.message.clone()),
+            failure_reason: (state.phase == LocalPodPhase::BackOff).then(|| state.message.clone()),
             tls: pod.tls.clone(),
             enforces_users: pod.enforces_users,
-            signs: pod.signing_user,
+            password_rotation: pod.signing_user,
             ..ObservedPod::default()
         })
     }
@@ -328,9 +354,9 @@ impl Supervisor {
     /// Adjusts the parts of the servers' reports that differ from what they would report in
     /// Kubernetes.
     fn adapt_reports(&self, observed: &mut ObservedCluster) {
-        // When pods share one address, a broker learns of a new name server only by restarting.
-        // That restart therefore cannot wait for the broker to register there, or for the name
-        // server to become ready.
+        // When pods share one address, a broker learns of a new name server only by restarting. The
+        // planner would delay that restart until the broker has registered everywhere and the new
+        // name server is ready, which would never happen. So pretend that both are already true.
         let has_stale_list = |pod: &LocalPodSpec| {
             self.desired_pod(&pod.name)
                 .is_some_and(|new| new.fixed_name_servers() != pod.fixed_name_servers())
@@ -339,6 +365,8 @@ impl Supervisor {
 
         for pod in &mut observed.pods {
             if let (Some(report), Some(handle)) = (&mut pod.server, self.pods.get(&pod.name)) {
+                // The process hashes a file with local paths, but the planner expects the hash of
+                // the file in the ConfigMap.
                 report.config_hash.clone_from(&handle.pod.config_hash);
                 report.registered |= has_stale_list(&handle.pod);
                 pod.ready |=
@@ -369,18 +397,21 @@ impl Supervisor {
         let directory = &self.directory;
         let broker = &plan.cluster.broker;
         let mut addresses = self.addresses()?;
-        let local = local_plan::plan(&plan.objects, secrets, &mut addresses, &directory.path)?;
-        let desired: Vec<_> = local.pods.into_iter().map(Arc::new).collect();
+        let local_cluster =
+            local_plan::plan(&plan.objects, secrets, &mut addresses, &directory.path)?;
+        let desired: Vec<_> = local_cluster.pods.into_iter().map(Arc::new).collect();
 
-        // The last call may have been cancelled before it reached every pod.
-        let is_applied = |pod: &Arc<LocalPodSpec>| {
+        // The last call may have been cancelled before it reached every pod, so check each one. A
+        // pod needs nothing from this function if it has the desired spec, or if it waits for a
+        // restart, which the planner decides on.
+        let needs_no_update = |pod: &Arc<LocalPodSpec>| {
             self.pods
                 .get(&pod.name)
                 .is_some_and(|handle| handle.pod == *pod || !handle.pod.needs_no_restart(pod))
         };
         if self.applied_objects == plan.objects
             && self.desired_pods == desired
-            && desired.iter().all(is_applied)
+            && desired.iter().all(needs_no_update)
         {
             return Ok(false);
         }
@@ -394,8 +425,12 @@ impl Supervisor {
         directory.write_failover(&plan.cluster.failover)?;
         directory.write_migration(broker.migration.as_ref())?;
         directory.write_addresses(&addresses)?;
-        directory.replace("hosts", local.hosts_file.as_bytes())?;
-        let name_servers = local.name_servers.iter().map(ToString::to_string).collect();
+        directory.replace("hosts", local_cluster.hosts_file.as_bytes())?;
+        let name_servers = local_cluster
+            .name_servers
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         self.status_store.change(|s| s.name_servers = name_servers);
 
         self.applied_objects = plan.objects.clone();
@@ -432,7 +467,8 @@ impl Supervisor {
         }
     }
 
-    /// Publishes what the reconcile is waiting for, and any problem that needs the user's attention.
+    /// Publishes what the reconcile is waiting for, and any problem that needs the user's
+    /// attention.
     fn report_progress(&self, plan: &ReconcilePlan, report: PlanExecutionReport) {
         let refusal = plan.refusals.iter().chain(&report.refusals).next();
         let mut waiting = plan.waiting.clone();
@@ -458,13 +494,14 @@ impl Supervisor {
     /// Creates or updates the manifest's topics, consumer groups and users on the brokers, and
     /// deletes removed users.
     async fn apply_metadata(&self, manifest: &ClusterManifest, step: &SecurityStep) -> Result<()> {
-        // Without access control brokers have no users, whatever Secrets are in the file.
+        // Without authentication, brokers have no users. Pass no Secrets then, so that no user is
+        // created even if the manifest declares some.
         let no_secrets = KubeSecretsByName::new();
         let (secrets, removed_users) = match manifest.cluster.security.authentication {
             Some(_) => {
                 let in_use = secrets::user_secret_names(
                     &manifest.cluster,
-                    &manifest.metadata_objects.users(),
+                    &manifest.metadata_objects.user_names_by_secret(),
                 );
                 let removed_users = secrets::removed_users(&self.directory.path, &in_use)?;
                 (&step.secrets, removed_users)

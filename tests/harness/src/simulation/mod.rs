@@ -37,7 +37,8 @@ pub fn new(seed: u64, tick: Duration) -> turmoil::Sim<'static> {
         .build()
 }
 
-/// Runs `test` as a process of one simulated machine. See [`simulated_test`](crate::simulated_test).
+/// Runs `test` as a process of one simulated machine. See
+/// [`simulated_test`](crate::simulated_test).
 pub fn run_on_one_host(seed: u64, test: fn() -> std::pin::Pin<Box<dyn Future<Output = ()>>>) {
     let mut sim = new(seed, LOOPBACK_LATENCY);
     let process = Host::new(&mut sim, Ipv4Addr::new(10, 0, 0, 1).into()).start_process();

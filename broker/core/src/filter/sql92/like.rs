@@ -6,8 +6,11 @@ pub(super) const MAX_PATTERN: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SqlLikeToken {
+    /// One byte of a literal character.
     Byte(u8),
-    Any,
+    /// `_`: exactly one character.
+    AnyCharacter,
+    /// `%`: any text, including none.
     AnyText,
 }
 
@@ -29,12 +32,13 @@ impl SqlLikePattern {
                 tokens.push(SqlLikeToken::AnyText);
                 continue;
             } else if character == '_' {
-                tokens.push(SqlLikeToken::Any);
+                tokens.push(SqlLikeToken::AnyCharacter);
                 continue;
             } else {
                 character
             };
 
+            // Matching works on bytes, so a literal character becomes one token per UTF-8 byte.
             let mut bytes = [0; 4];
             tokens.extend(
                 literal
@@ -50,12 +54,16 @@ impl SqlLikePattern {
         size_of::<SqlLikeToken>() * self.0.capacity()
     }
 
+    /// Whether the pattern matches the whole of `text`.
+    ///
+    /// A `%` first matches nothing. After each mismatch, the last `%` takes one more byte, and
+    /// matching resumes with the token after it.
     pub(super) fn matches(&self, text: &[u8]) -> bool {
         let tokens = &self.0;
         let mut position = 0;
         let mut token_index = 0;
-        // After a mismatch, matching resumes one byte after this text position, at the token that
-        // follows the last `%`.
+        // For the last `%`: the text position at which its match ends, and the index of the token
+        // that follows it.
         let mut backtrack = None;
 
         loop {
@@ -66,7 +74,7 @@ impl SqlLikePattern {
                     backtrack = Some((position, token_index));
                     continue;
                 }
-                Some(SqlLikeToken::Any) => position < text.len(),
+                Some(SqlLikeToken::AnyCharacter) => position < text.len(),
                 Some(SqlLikeToken::Byte(byte)) => text.get(position) == Some(byte),
             };
 
@@ -82,11 +90,13 @@ impl SqlLikePattern {
                 }
             }
 
+            // Consume the matched token. If there is none, the pattern and the text have both
+            // ended.
             let Some(token) = tokens.get(token_index) else {
                 return true;
             };
             position += match token {
-                SqlLikeToken::Any => character_len(&text[position..]),
+                SqlLikeToken::AnyCharacter => character_len(&text[position..]),
                 _ => 1,
             };
             token_index += 1;

@@ -24,7 +24,7 @@ use self::number::SqlNumber;
 pub use self::parser::SqlSyntaxError;
 use super::ALLOCATION_BYTES;
 
-/// The number of an expression's properties whose values are cached, so that each is looked up only
+/// How many of an expression's properties have their values cached, so that each is looked up only
 /// once per message.
 const CACHED_PROPERTIES: usize = 8;
 
@@ -162,11 +162,15 @@ impl SqlExpression {
 }
 
 impl SqlNode {
-    /// Evaluates the node as a condition. `None` means unknown.
+    /// Evaluates the node as a condition in three-valued logic. `None` means unknown, which
+    /// typically results from a missing property.
     fn evaluate<'m>(&'m self, message: &SqlEvaluationContext<'m>) -> Option<bool> {
         match self {
+            // A bare property is false if it is present, and unknown otherwise, as in upstream.
             Self::Flag(name) => message.get(*name).map(|_| false),
             Self::Not(condition) => condition.evaluate(message).map(|holds| !holds),
+            // The argument is the operand value that decides the result: false for AND, true for
+            // OR.
             Self::And(conditions) => conditions.evaluate(message, false),
             Self::Or(conditions) => conditions.evaluate(message, true),
             Self::Compare(operator, left, right) => match (&**left, &**right) {
@@ -195,6 +199,9 @@ impl SqlNode {
                 if is_below_high == Some(false) {
                     return is_below_high;
                 }
+
+                // Neither bound is violated, so the result is true, or unknown if either comparison
+                // is.
                 is_above_low.and(is_below_high)
             }
             Self::IsNull(value) => Some(matches!(value.value(message), SqlValue::Null)),
@@ -204,8 +211,10 @@ impl SqlNode {
             }
             Self::Part { whole, part, not } => {
                 let SqlValue::Text(whole) = whole.value(message) else {
+                    // A missing property makes the condition false, with or without NOT.
                     return Some(false);
                 };
+
                 // An empty search text never matches, with or without NOT (upstream
                 // `ContainsExpression`).
                 Some(!part.text().is_empty() && part.is_in(whole) != *not)
@@ -244,6 +253,8 @@ impl SqlNode {
         }
     }
 
+    /// An estimate of the heap memory that the node and its children own, excluding the node
+    /// itself.
     fn heap_bytes(&self) -> usize {
         let boxed = |node: &Self| ALLOCATION_BYTES + size_of::<Self>() + node.heap_bytes();
         let text = |text: &[u8]| ALLOCATION_BYTES + text.len();
@@ -330,10 +341,13 @@ impl SqlComparisonOperator {
         }
     }
 
-    /// Compares two values as upstream's `ComparisonExpression` does, except that numbers are
-    /// compared by value. Upstream parses the property as the literal's type, which many values do
-    /// not fit.
+    /// Compares two values as upstream's `ComparisonExpression` does. Returns `None` if the result
+    /// is unknown.
+    ///
+    /// Unlike upstream, it compares numbers by value. Upstream parses the property as the literal's
+    /// type, and so fails on values that do not fit that type.
     fn compare(self, left: SqlValue<'_>, right: SqlValue<'_>) -> Option<bool> {
+        // The ordering operators apply only to numbers, and to text that parses as one.
         if self != Self::Equal {
             return Some(self.accepts(left.number()?.compare(right.number()?)));
         }
@@ -341,8 +355,8 @@ impl SqlComparisonOperator {
         Some(match (left, right) {
             (SqlValue::Null, SqlValue::Null) => true,
             (SqlValue::Null, _) => return None,
-            // This is false rather than unknown, because consumers may depend on `'us' <> region`
-            // matching messages that have no region.
+            // A null on the right gives false rather than unknown, as in upstream. Consumers may
+            // depend on `'us' <> region` matching messages that have no region.
             (_, SqlValue::Null) => false,
             (SqlValue::Text(left), SqlValue::Text(right)) => left == right,
             (SqlValue::Bool(left), SqlValue::Bool(right)) => left == right,
@@ -353,6 +367,7 @@ impl SqlComparisonOperator {
             (SqlValue::Bool(_), SqlValue::Number(_)) | (SqlValue::Number(_), SqlValue::Bool(_)) => {
                 false
             }
+            // What remains is a number compared with a number or with text.
             _ => left.number()?.compare(right.number()?) == Ordering::Equal,
         })
     }

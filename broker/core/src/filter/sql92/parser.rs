@@ -54,7 +54,7 @@ pub enum SqlSyntaxError {
     #[error(
         "only properties and numbers can be compared by <, <=, >, >= and BETWEEN; text and TRUE or FALSE only by = and <>"
     )]
-    NoOrder,
+    UnorderedOperand,
     /// A value is compared with NULL, as in `name = NULL`.
     #[error("NULL cannot be compared; write IS NULL or IS NOT NULL")]
     NullOperand,
@@ -63,13 +63,13 @@ pub enum SqlSyntaxError {
     BoolOperand,
     /// The first value of BETWEEN is the larger one.
     #[error("the first value of BETWEEN must not be larger than the second")]
-    Bounds,
+    ReversedBounds,
     /// The left operand of IN is not a property, as in `5 IN ('a')`.
     #[error("before IN stands the name of a property")]
     NotAName,
     /// The operand of a minus sign is not a number or a property, as in `-'text'`.
     #[error("a minus sign belongs before a number or the name of a property")]
-    Minus,
+    MisplacedMinus,
     /// A number or text is used as a condition, as in `5 AND …`.
     #[error("a number or text alone is no condition")]
     NoCondition,
@@ -77,7 +77,7 @@ pub enum SqlSyntaxError {
     #[error(
         "the pattern of LIKE must not exceed {MAX_PATTERN} bytes, and its escape character stands before %, _ or itself"
     )]
-    Pattern,
+    InvalidLikePattern,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -101,17 +101,19 @@ const SYMBOLS: &[&str] = &["<>", "<=", ">=", "=", "<", ">", "(", ")", ",", "+", 
 /// A recursive-descent parser with one token of lookahead.
 struct SqlParser<'t> {
     text: &'t str,
-    /// The byte offset in `parse_text` of the unread input, just after `token`.
+    /// The byte offset in `text` at which the unread input begins, just after `token`.
     position: usize,
     token_start: usize,
     token: SqlToken<'t>,
     property_names: Vec<Box<str>>,
-    /// The current recursion depth, plus the links of all chained comparisons so far.
+    /// The nesting depth, which [`MAX_DEPTH`] limits: the current recursion depth, plus one for
+    /// each comparison so far that was chained to another one, as in `a = b = c`.
     depth: usize,
 }
 
 type SqlParseResult<T = SqlNode> = Result<T, SqlSyntaxError>;
 
+/// Parses the text of a filter into an expression that can be evaluated for a message.
 pub(super) fn parse(text: &str) -> SqlParseResult<SqlExpression> {
     if text.len() > MAX_LENGTH {
         return Err(SqlSyntaxError::TooLong(text.len()));
@@ -126,16 +128,20 @@ pub(super) fn parse(text: &str) -> SqlParseResult<SqlExpression> {
         depth: 0,
     };
 
+    // Read the first token, and parse from OR, the operator with the lowest precedence.
     parser.advance()?;
-    let root = condition(parser.parse_or()?)?;
+    let root = into_condition(parser.parse_or()?)?;
 
     // Like upstream, ignore the text after a complete expression. But if that expression can never
-    // match, the next word was probably meant as an operator.
-    let first_unparsed_word = match (parser.token != SqlToken::End).then(|| parser.token_text()) {
+    // match, like the bare property in `a EQUALS 1`, the next word was probably meant as an
+    // operator, so report it.
+    let has_unparsed_text = parser.token != SqlToken::End;
+    let first_unparsed_word = match has_unparsed_text.then(|| parser.token_text()) {
         Some(word) if root.is_never_true() => return Err(SqlSyntaxError::UnknownOperator(word)),
         word => word,
     };
 
+    // Prepare the search for each property in a message, and estimate the memory that this takes.
     let names = &parser.property_names;
     let property_finders = names
         .iter()
@@ -154,7 +160,7 @@ pub(super) fn parse(text: &str) -> SqlParseResult<SqlExpression> {
 }
 
 /// Converts a node that is used as a condition. A bare property is accepted as a boolean flag.
-fn condition(node: SqlNode) -> SqlParseResult {
+fn into_condition(node: SqlNode) -> SqlParseResult {
     match node {
         SqlNode::Property(name) => Ok(SqlNode::Flag(name)),
         SqlNode::Number(_) | SqlNode::Text(_) | SqlNode::Negated(_) => {
@@ -168,7 +174,7 @@ fn condition(node: SqlNode) -> SqlParseResult {
 fn ordering_operand(node: SqlNode) -> SqlParseResult<Box<SqlNode>> {
     match node {
         SqlNode::Property(_) | SqlNode::Negated(_) | SqlNode::Number(_) => Ok(Box::new(node)),
-        _ => Err(SqlSyntaxError::NoOrder),
+        _ => Err(SqlSyntaxError::UnorderedOperand),
     }
 }
 
@@ -183,7 +189,8 @@ fn equality_node(mut left: SqlNode, right: SqlNode, is_inequality: bool) -> SqlP
     }
 
     // NOT binds tighter than `=`, so upstream reads `NOT region = 'us'` as `(NOT region) = 'us'`,
-    // which matches no message. Read it as its author intends: `NOT (region = 'us')`.
+    // which matches no message. Read it as its author intends, `NOT (region = 'us')`: move the NOT
+    // from the property to the whole comparison.
     let mut is_negated = is_inequality;
     let is_compared_with_literal = matches!(right, SqlNode::Text(_))
         || (!is_inequality && matches!(right, SqlNode::Number(_)));
@@ -212,7 +219,8 @@ fn negate_if(is_negated: bool, node: SqlNode) -> SqlNode {
     }
 }
 
-/// Builds a BETWEEN node. The caller applies a NOT; `is_negated` only disables the bounds check.
+/// Builds the node for `value BETWEEN low AND high`. For NOT BETWEEN, the caller sets `is_negated`
+/// and wraps the node in a NOT itself. The flag only skips the check that `low` is at most `high`.
 fn between_node(value: SqlNode, low: SqlNode, high: SqlNode, is_negated: bool) -> SqlParseResult {
     if let (SqlNode::Number(low), SqlNode::Number(high)) = (&low, &high)
         && !is_negated
@@ -220,7 +228,7 @@ fn between_node(value: SqlNode, low: SqlNode, high: SqlNode, is_negated: bool) -
         // Upstream checks the bounds only if they are literals without a minus sign.
         && high.compare(SqlNumber::Whole(0)) != Ordering::Less
     {
-        return Err(SqlSyntaxError::Bounds);
+        return Err(SqlSyntaxError::ReversedBounds);
     }
 
     Ok(SqlNode::Between(
@@ -237,9 +245,9 @@ impl<'t> SqlParser<'t> {
             return Ok(first);
         }
 
-        let mut conditions = vec![condition(first)?];
+        let mut conditions = vec![into_condition(first)?];
         while self.take("OR")? {
-            conditions.push(condition(self.parse_and()?)?);
+            conditions.push(into_condition(self.parse_and()?)?);
         }
         Ok(SqlNode::Or(SqlLogicalOperands::new(conditions)))
     }
@@ -250,13 +258,14 @@ impl<'t> SqlParser<'t> {
             return Ok(first);
         }
 
-        let mut conditions = vec![condition(first)?];
+        let mut conditions = vec![into_condition(first)?];
         while self.take("AND")? {
-            conditions.push(condition(self.parse_equality()?)?);
+            conditions.push(into_condition(self.parse_equality()?)?);
         }
         Ok(SqlNode::And(SqlLogicalOperands::new(conditions)))
     }
 
+    /// Parses an operand, followed by any number of `= x`, `<> x` and `IS [NOT] NULL`.
     fn parse_equality(&mut self) -> SqlParseResult {
         let mut left = self.parse_comparison()?;
         let mut is_chained = false;
@@ -274,7 +283,8 @@ impl<'t> SqlParser<'t> {
                 return Ok(left);
             };
 
-            // Each further link of a chain nests the tree one level deeper.
+            // In a chain such as `a = b = c`, each operator after the first nests the tree one
+            // level deeper.
             if is_chained {
                 self.descend()?;
             }
@@ -282,6 +292,9 @@ impl<'t> SqlParser<'t> {
         }
     }
 
+    /// Parses an operand, followed by any number of comparisons: `<`, `<=`, `>` or `>=`, or one of
+    /// CONTAINS, STARTSWITH, ENDSWITH, BETWEEN, IN and LIKE with an optional NOT before it. Each
+    /// comparison becomes the left operand of the next one.
     fn parse_comparison(&mut self) -> SqlParseResult {
         let mut left = self.parse_unary()?;
         let mut is_chained = false;
@@ -296,7 +309,8 @@ impl<'t> SqlParser<'t> {
             } else {
                 let is_negated = self.take("NOT")?;
                 if let Some(matcher) = self.parse_substring_matcher()? {
-                    // This node applies NOT itself: both forms are false for a missing property.
+                    // For a missing property, both the plain and the negated form are false. So the
+                    // node applies the NOT itself, instead of being wrapped in one.
                     SqlNode::Part {
                         whole: Box::new(left),
                         part: matcher,
@@ -321,11 +335,12 @@ impl<'t> SqlParser<'t> {
                     let expected = "BETWEEN, IN, LIKE, CONTAINS, STARTSWITH or ENDSWITH after NOT";
                     return Err(self.unexpected(expected));
                 } else {
+                    // No further comparison follows.
                     return Ok(left);
                 }
             };
 
-            // Each further link of a chain nests the tree one level deeper.
+            // If comparisons are chained, each one after the first nests the tree one level deeper.
             if is_chained {
                 self.descend()?;
             }
@@ -367,7 +382,7 @@ impl<'t> SqlParser<'t> {
             let text = self.parse_text()?;
             let mut characters = text.chars();
             let (Some(escape), None) = (characters.next(), characters.next()) else {
-                return Err(SqlSyntaxError::Pattern);
+                return Err(SqlSyntaxError::InvalidLikePattern);
             };
             Some(escape)
         } else {
@@ -375,9 +390,9 @@ impl<'t> SqlParser<'t> {
         };
 
         if pattern.len() > MAX_PATTERN {
-            return Err(SqlSyntaxError::Pattern);
+            return Err(SqlSyntaxError::InvalidLikePattern);
         }
-        SqlLikePattern::new(&pattern, escape).ok_or(SqlSyntaxError::Pattern)
+        SqlLikePattern::new(&pattern, escape).ok_or(SqlSyntaxError::InvalidLikePattern)
     }
 
     /// Parses the list of texts after IN, and sorts it.
@@ -411,10 +426,10 @@ impl<'t> SqlParser<'t> {
             match self.parse_unary()? {
                 SqlNode::Number(number) => SqlNode::Number(number.negated()),
                 SqlNode::Property(name) => SqlNode::Negated(name),
-                _ => return Err(SqlSyntaxError::Minus),
+                _ => return Err(SqlSyntaxError::MisplacedMinus),
             }
         } else if self.take("NOT")? {
-            SqlNode::Not(Box::new(condition(self.parse_unary()?)?))
+            SqlNode::Not(Box::new(into_condition(self.parse_unary()?)?))
         } else {
             self.parse_primary()?
         };
@@ -515,8 +530,10 @@ impl<'t> SqlParser<'t> {
         }
     }
 
-    /// Reads the next token. As in upstream, input after the last token that the grammar looks at
-    /// is never tokenized.
+    /// Reads the next token into `token`, and moves `position` past it.
+    ///
+    /// Tokens are read on demand. So, as in upstream, invalid input causes no error if the parser
+    /// stops before it gets there.
     fn advance(&mut self) -> SqlParseResult<()> {
         self.skip_whitespace_and_comments();
         self.token_start = self.position;
@@ -527,6 +544,7 @@ impl<'t> SqlParser<'t> {
             return Ok(());
         };
 
+        // The first byte decides the kind of token. A dot needs the second byte too, as in `.5`.
         let second = rest.as_bytes().get(1).copied().unwrap_or(0);
         let starts_number = first.is_ascii_digit() || (first == b'.' && second.is_ascii_digit());
         let (token, len) = if starts_number {
@@ -611,6 +629,8 @@ fn lex_number(rest: &str) -> SqlParseResult<(SqlToken<'_>, usize)> {
 
     let literal = &rest[..len];
     let out_of_range = || SqlSyntaxError::OutOfRange(literal.to_owned());
+
+    // An integer has neither a fraction nor an exponent, and may have the suffix `L`.
     if len == integer_len {
         let number = literal.parse().map_err(|_| out_of_range())?;
         let suffix_len = usize::from(matches!(byte_at(len), b'l' | b'L'));
@@ -620,8 +640,8 @@ fn lex_number(rest: &str) -> SqlParseResult<(SqlToken<'_>, usize)> {
     // A decimal is out of range if it overflows to infinity or underflows to zero.
     let number: f64 = literal.parse().map_err(|_| out_of_range())?;
     let mantissa = literal.split(['e', 'E']).next().unwrap_or_default();
-    let is_zero = mantissa.bytes().all(|byte| matches!(byte, b'0' | b'.'));
-    if number.is_infinite() || (number == 0.0 && !is_zero) {
+    let is_written_as_zero = mantissa.bytes().all(|byte| matches!(byte, b'0' | b'.'));
+    if number.is_infinite() || (number == 0.0 && !is_written_as_zero) {
         return Err(out_of_range());
     }
     Ok((SqlToken::Number(SqlNumber::Decimal(number)), len))

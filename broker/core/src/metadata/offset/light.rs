@@ -15,8 +15,8 @@ use store::LightQueueMap;
 use super::{ConsumerOffsetManager, GroupTopicOffsets, OffsetCell};
 
 /// If there are more light queue offsets than this, and the state log has them, they are omitted
-/// from the JSON file and from the response to GET_ALL_CONSUMER_OFFSET (43). This is the number of
-/// light queues that Apache's broker allowed before 5.5.
+/// from the JSON file and from the response to GET_ALL_CONSUMER_OFFSET (43). The value is the
+/// number of light queues that Apache's broker allowed before 5.5.
 const MAX_EXPORTED: usize = 20_000;
 /// How many cells that could not become idle earlier are retried in each round, oldest first.
 const RETRIED_CELLS: usize = 4096;
@@ -79,8 +79,8 @@ fn count(table: &LightQueueOffsetsByGroup) -> usize {
 }
 
 impl GroupTopicOffsets {
-    /// The single offset that can replace this cell, or -1 if the cell is empty. Returns `None` if
-    /// the cell has more state than an idle offset can represent.
+    /// The idle offset that can replace this cell: the committed offset of queue 0, or -1 if there
+    /// is none. Returns `None` if the cell has more state than an idle offset can represent.
     pub(super) fn as_idle(&self) -> Option<i64> {
         let offset = self.committed.get(&0).copied().unwrap_or(-1);
         let has_only_queue_zero = self.committed.keys().all(|id| *id == 0);
@@ -98,7 +98,7 @@ impl GroupTopicOffsets {
 impl ConsumerOffsetManager {
     /// Looks up the offsets of a group on a topic, without creating a cell.
     #[inline]
-    pub(super) fn place(&self, group: &str, topic: &str) -> OffsetLocation {
+    pub(super) fn locate(&self, group: &str, topic: &str) -> OffsetLocation {
         let groups = self.offsets_by_group.read();
         match groups.get(group).and_then(|topics| topics.get(topic)) {
             Some(cell) => OffsetLocation::Cell(Arc::clone(cell)),
@@ -131,6 +131,7 @@ impl ConsumerOffsetManager {
                 .committed
                 .extend(idle_offset.map(|offset| (0, offset)));
 
+            // An idle offset has already been counted.
             if idle_offset.is_none() {
                 self.counts.on_light_queues.fetch_add(1, Ordering::Relaxed);
             }
@@ -143,7 +144,10 @@ impl ConsumerOffsetManager {
 
     /// Creates a cell for each idle offset whose queue and value `select` accepts. The cells cannot
     /// become idle again until the returned vector is dropped.
-    pub(super) fn activate(&self, select: impl Fn(&str, i64) -> bool) -> Vec<Arc<OffsetCell>> {
+    pub(super) fn create_cells_for_idle(
+        &self,
+        select: impl Fn(&str, i64) -> bool,
+    ) -> Vec<Arc<OffsetCell>> {
         let mut keys = Vec::new();
         for (group, queues) in self.compact_light_queue_offsets.read().iter() {
             queues.visit(|queue, offset| {
@@ -155,9 +159,13 @@ impl ConsumerOffsetManager {
             .collect()
     }
 
-    /// Makes light queue offsets idle once they no longer need a cell. Only the state log calls
-    /// this, so it never runs while the state log reads or replaces all offsets.
+    /// Makes the offsets of light queues idle once they no longer need a cell: moves each committed
+    /// offset into the compact map, and removes its cell.
+    ///
+    /// Only the state log calls this, so it never runs while the state log reads or replaces all
+    /// offsets.
     pub(crate) fn release_light_cells(&self) {
+        // Examine all new cells, and some of those that could not become idle in earlier calls.
         let keys = {
             let CompactionQueue {
                 new_keys,
@@ -169,6 +177,7 @@ impl ConsumerOffsetManager {
             keys
         };
 
+        // Release the lock after each page, so that commits are not blocked for long.
         for page in keys.chunks(PAGE) {
             let mut groups = self.offsets_by_group.write();
             for (group, queue) in page {
@@ -179,7 +188,8 @@ impl ConsumerOffsetManager {
                     continue;
                 };
 
-                // A cell that is still referenced elsewhere, or has pending state, is retried later.
+                // The cell must stay if another thread still references it, or if it has more state
+                // than its offset. Retry it in a later call.
                 let is_in_use = Arc::strong_count(cell) > 1;
                 let idle_offset = if is_in_use {
                     None
@@ -209,9 +219,12 @@ impl ConsumerOffsetManager {
     }
 
     /// Visits all idle offsets in pages. `visit` receives a group and one page of its offsets, each
-    /// with the full name of its queue. Commits continue meanwhile; an offset that is committed has
-    /// a cell afterwards.
+    /// with the full name of its queue.
+    ///
+    /// Commits continue meanwhile. An offset that is committed during the visit moves into a cell,
+    /// so it may be missed here.
     pub(crate) fn visit_idle(&self, mut visit: impl FnMut(&str, Vec<(String, i64)>)) {
+        // The offsets are paged by group and parent topic, so list these pairs first.
         let mut keys = Vec::new();
         for (group, queues) in self.compact_light_queue_offsets.read().iter() {
             keys.extend(
@@ -222,7 +235,7 @@ impl ConsumerOffsetManager {
         }
         keys.sort();
 
-        // The lock is released between pages.
+        // The lock is released between pages. `cursor` becomes `None` after the last page.
         for (group, parent) in &keys {
             let mut cursor = Some(0);
             while let Some(position) = cursor {
@@ -246,7 +259,7 @@ impl ConsumerOffsetManager {
     pub(crate) fn remove_lite_queues(&self, queues: &[&str]) {
         for group in &self.groups_on_parents_of(queues) {
             for queue in queues {
-                if matches!(self.place(group, queue), OffsetLocation::Idle(None)) {
+                if matches!(self.locate(group, queue), OffsetLocation::Idle(None)) {
                     continue;
                 }
 
@@ -280,7 +293,7 @@ impl ConsumerOffsetManager {
             }
         }
 
-        // Groups with cells.
+        // Groups with cells. The compaction queue lists the cells of all light queues.
         let keys = self.light_queue_compaction_queue.lock();
         for (group, queue) in keys.new_keys.iter().chain(&keys.keys_to_retry) {
             let has_selected_parent =

@@ -10,8 +10,8 @@ use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use super::ConsumerOffsetManager;
 use super::light::OffsetLocation;
 
-/// The number of `(group, topic)` pairs that have offsets. New pairs are counted immediately, and
-/// all other changes only by [`ConsumerOffsetManager::recount`].
+/// The number of `(group, topic)` pairs that have offsets. A new pair is counted immediately. All
+/// other changes, such as removals, take effect at the next [`ConsumerOffsetManager::recount`].
 #[derive(Debug, Default)]
 pub(super) struct ConsumerOffsetCounts {
     pub(super) on_topics: AtomicUsize,
@@ -70,7 +70,7 @@ impl ConsumerOffsetManager {
             (&self.counts.on_topics, "maxConsumerOffsets", limit)
         };
 
-        let location = self.place(group, topic);
+        let location = self.locate(group, topic);
         let is_new = matches!(location, OffsetLocation::Idle(None));
         let is_retry = topic.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) == Some(group);
         if is_new && !is_retry && has_reached(count, limit) {

@@ -55,7 +55,8 @@ impl StateLogOffsetTable {
         for (queue_id, offset) in row.queues {
             let is_reset_pending = row.reset_queue_ids.contains(&queue_id);
 
-            // A light queue's offset is stored compactly, unless a reset is pending.
+            // A light queue's offset is stored in the compact table. But that table cannot
+            // represent a pending reset, so such an offset moves to the regular table.
             if queue_id == 0 && store::is_light_queue(&row.topic) {
                 if !is_reset_pending {
                     self.push_light(&row.group, &row.topic, offset.unwrap_or(NO_OFFSET));
@@ -111,24 +112,26 @@ impl StateLogOffsetTable {
 }
 
 impl GroupTopicOffsets {
-    /// Applies an offset that the master has logged, unless an offset that was committed to this
-    /// slave is newer.
+    /// Applies an offset that the master has logged. An offset that was committed to this slave is
+    /// kept instead, unless the master has reset, deleted or overtaken it.
     fn apply(&mut self, queue_id: i32, logged: StateLogConsumerOffset) {
         let commit_base = self.master_offsets_at_slave_commit.remove(&queue_id);
         let offset = match (self.committed.remove(&queue_id), commit_base) {
             // A pending reset overrides any commit to this slave.
             (Some(slave_offset), Some(base)) if !logged.is_reset_pending => {
-                merge::with_logged(slave_offset, base, logged.offset)
+                merge::resolve_with_logging_master(slave_offset, base, logged.offset)
             }
             _ => logged.offset,
         };
 
-        // If the slave's offset has won, it still has to reach the master.
+        // If the slave's offset has won, it still has to reach the master. Keep it marked as a
+        // commit to this slave, with the logged offset as its new base.
         if offset != logged.offset {
             self.master_offsets_at_slave_commit
                 .insert(queue_id, logged.offset.unwrap_or(NO_OFFSET));
         }
 
+        // Store the offset, and make the pending reset match the log.
         self.pending_resets.remove(&queue_id);
         if let Some(offset) = offset {
             self.committed.insert(queue_id, offset);
@@ -173,9 +176,11 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// The queue offset in the state log from which snapshots replace this table; earlier snapshots
-    /// are older than the table. `None` if the table comes from a file that another program has
-    /// written, which makes it newer than the whole log.
+    /// The queue offset in the state log from which on a snapshot replaces this table. Snapshots
+    /// before that offset are older than the table.
+    ///
+    /// Returns `None` if the table comes from a file that another program has written. The table is
+    /// then newer than the whole log.
     pub(crate) fn state_log_offset(&self) -> Option<i64> {
         *self.state_log_resume_queue_offset.lock()
     }
@@ -215,10 +220,11 @@ impl ConsumerOffsetManager {
         &self.slave_commits_state_log_offset
     }
 
-    /// Keeps only the pending commits to this slave that `keep` accepts. `keep` receives the group,
-    /// the topic and the queue id. Commits that equal the logged offset are dropped, because no
-    /// record would confirm them.
-    pub(crate) fn retain_own_commits(&self, keep: impl Fn(&str, &str, i32) -> bool) {
+    /// Filters the commits to this slave that are waiting to reach the master. A commit stops
+    /// waiting, but keeps its offset, unless `keep` accepts its group, topic and queue id. It also
+    /// stops waiting if it equals the master's logged offset, because the master would write no
+    /// record to confirm it.
+    pub(crate) fn retain_slave_commits(&self, keep: impl Fn(&str, &str, i32) -> bool) {
         if !self.may_have_slave_commits.swap(false, Ordering::AcqRel) {
             return;
         }
@@ -306,8 +312,9 @@ impl ConsumerOffsetManager {
         let mut idle_offsets = std::mem::take(&mut table.light_queues);
         remove_deleted(&mut idle_offsets);
 
-        // Remove from the existing cells what the snapshot lacks. The lock is held until the idle
-        // offsets are replaced, so that no offset moves between the two tables.
+        // First remove from the existing cells the offsets that the snapshot lacks. The table of
+        // cells stays locked until the idle offsets are replaced, so that no offset moves between a
+        // cell and the idle map.
         let mut shrunk_cells = Vec::new();
         let groups = self.offsets_by_group.read();
         for (group, topics) in groups.iter() {
@@ -318,12 +325,15 @@ impl ConsumerOffsetManager {
                     .and_then(|logged_topics| logged_topics.get(&**topic));
                 let mut offsets = cell.offsets.lock();
 
-                // A light queue that has a cell must not also have an idle offset.
+                // A light queue that has a cell must not also have an idle offset, so move the
+                // snapshot's offset into the cell.
                 let light_offset = take_idle(&mut idle_offsets, group, topic);
                 if let Some(offset) = light_offset {
                     offsets.apply(0, StateLogConsumerOffset::of_light(offset));
                 }
 
+                // Apply "no offset" to each queue that the snapshot lacks. This removes its offset,
+                // unless a commit to this slave wins.
                 let is_logged = |id: &i32| {
                     logged_queues.is_some_and(|queues| queues.contains_key(id))
                         || (*id == 0 && light_offset.is_some())
@@ -343,12 +353,14 @@ impl ConsumerOffsetManager {
             }
         }
 
-        // The old map may be large, so it is freed after the lock is released.
+        // Then replace the idle offsets. The old map may be large, so it is freed after the lock is
+        // released.
         let old_idle_offsets =
             std::mem::replace(&mut *self.compact_light_queue_offsets.write(), idle_offsets);
         drop(groups);
         drop(old_idle_offsets);
 
+        // Finally remove the emptied cells, and apply the snapshot's other offsets.
         self.remove_if_empty(shrunk_cells);
         self.update_from_log(&table);
         self.dirty.store(true, Ordering::Relaxed);
@@ -356,6 +368,9 @@ impl ConsumerOffsetManager {
 
     /// Applies changes that the master has logged.
     pub(crate) fn update_from_log(&self, changes: &StateLogOffsetTable) {
+        // The offset of a light queue (always queue 0) goes into its cell if it has one, and
+        // otherwise becomes idle. The table of cells stays locked, so that no cell appears
+        // meanwhile.
         for (group, queues) in &changes.light_queues {
             queues.visit(|queue, offset| {
                 let groups = self.offsets_by_group.read();
@@ -375,6 +390,7 @@ impl ConsumerOffsetManager {
             self.dirty.store(true, Ordering::Relaxed);
         }
 
+        // All other offsets need a cell.
         for (group, topics) in &changes.by_group_topic_queue {
             for (topic, queues) in topics {
                 let cell = self.cell_or_insert(group, topic);

@@ -114,13 +114,12 @@ pub struct ConsumerOffsetManager {
     /// Whether this table is a copy of a master's. If so, commits to this broker are tracked until
     /// the master has them.
     is_replica: AtomicBool,
-    /// False if [`GroupTopicOffsets::master_offsets_at_slave_commit`] is empty in all
-    /// cells.
+    /// Whether any cell may have entries in [`GroupTopicOffsets::master_offsets_at_slave_commit`].
     may_have_slave_commits: AtomicBool,
     /// See [`Self::slave_commits_checked_offset`].
     slave_commits_state_log_offset: AtomicI64,
-    /// The queues whose end [`Self::correct`] is still waiting for, and the offsets that may be
-    /// past that end, by topic.
+    /// By topic: the queues whose end [`Self::clamp_to_queue_ends`] is still waiting for, and the
+    /// offsets that may be past that end.
     offsets_to_clamp_by_topic: Mutex<HashMap<Box<str>, ConsumerOffsetsToClamp>>,
     /// The `(group, topic)` pairs whose [`GroupTopicOffsets::queue_ids_pending_state_log`]
     /// is not empty. Locked after a cell.
@@ -134,8 +133,9 @@ pub struct ConsumerOffsetManager {
 
 #[derive(Debug, Default)]
 struct ConsumerOffsetsToClamp {
-    /// The highest offset of any group in each queue, at the time when the queue's end was
-    /// requested. Later commits come from consumers that have read from this broker's log.
+    /// The highest offset of any group in each queue, at the time when the clamping began. Later
+    /// commits need no check, because they come from consumers that have read from this broker's
+    /// log.
     max_offset_by_queue: BTreeMap<i32, i64>,
     groups: Vec<(Box<str>, Arc<OffsetCell>)>,
 }
@@ -184,11 +184,12 @@ impl ConsumerOffsetManager {
     }
 
     /// Loads the offsets from whichever of the two offset files in `directory` was written last.
+    /// They will be saved to the file that `has_light_queues` selects.
     ///
     /// With light queues (`enableLmq`), all offsets are saved in `lmqConsumerOffset.json` instead
     /// of `consumerOffset.json` (upstream `LmqConsumerOffsetManager`). Reading the newer file
     /// ensures that no offset is rewound when that setting changes.
-    pub fn load_of_two(
+    pub fn load_newer_file(
         directory: &Path,
         has_light_queues: bool,
         clock: Arc<dyn Clock>,
@@ -201,6 +202,7 @@ impl ConsumerOffsetManager {
             (plain_path, lmq_path)
         };
 
+        // A missing file has the time `None`, which is older than any other.
         let modified_at = |path: &Path| {
             let time = std::fs::metadata(path).and_then(|data| data.modified());
             config_file::if_exists(path, time)
@@ -217,15 +219,20 @@ impl ConsumerOffsetManager {
         })
     }
 
-    /// Reads the table from `source`. Later changes are saved to `path`.
+    /// Reads the table from the file `source`, or starts with an empty table if it is missing.
+    /// Later changes are saved to `path`.
     fn read(
         source: &Path,
         path: PathBuf,
         clock: Arc<dyn Clock>,
     ) -> Result<Self, config_file::ConfigFileError> {
         let wrapper: Option<ConsumerOffsetSerializeWrapper> = config_file::read(source)?;
-        let is_foreign = config_file::is_foreign(source)?;
-        let state_log_offset = if is_foreign {
+
+        // Find the queue offset in the state log from which on snapshots are newer than the file.
+        // A file from another program is newer than the whole log (`None`). Without a file, every
+        // snapshot is newer (0).
+        let is_from_other_program = config_file::is_foreign(source)?;
+        let state_log_offset = if is_from_other_program {
             None
         } else {
             wrapper.as_ref().map_or(Some(0), |file| file.state_log)
@@ -255,14 +262,17 @@ impl ConsumerOffsetManager {
         };
 
         if let Some(wrapper) = wrapper {
-            manager.replace(wrapper);
+            manager.fill_from_file(wrapper);
         }
+
+        // The table equals the file, so it need not be saved yet.
         manager.dirty.store(false, Ordering::Relaxed);
         Ok(manager)
     }
 
     /// Fills the empty table with the contents of a file.
-    fn replace(&self, wrapper: ConsumerOffsetSerializeWrapper) {
+    fn fill_from_file(&self, wrapper: ConsumerOffsetSerializeWrapper) {
+        // A slave's file also lists the commits that have not reached its master yet.
         let mut slave_commits = wrapper.slave_commit_table.unwrap_or_default();
         self.may_have_slave_commits
             .store(!slave_commits.is_empty(), Ordering::Release);
@@ -270,6 +280,8 @@ impl ConsumerOffsetManager {
         self.slave_commits_state_log_offset
             .store(checked_offset, Ordering::Release);
 
+        // Both tables of the file have `topic@group` keys. The table for light queues has a single
+        // offset for each key, which is that of queue 0.
         let light_offsets = wrapper
             .lmq_offset_table
             .unwrap_or_default()
@@ -289,6 +301,9 @@ impl ConsumerOffsetManager {
                 master_offsets_at_slave_commit: slave_commits.remove(&key).unwrap_or_default(),
                 ..GroupTopicOffsets::default()
             };
+
+            // A light queue that has only a committed offset is stored as a plain number (idle),
+            // unless an earlier entry has created a cell for it. All other offsets get a cell.
             match offsets.as_idle() {
                 Some(offset)
                     if store::is_light_queue(topic) && self.cell(group, topic).is_none() =>
@@ -319,7 +334,7 @@ impl ConsumerOffsetManager {
     pub(crate) fn set_role(&self, is_master: bool) {
         self.is_replica.store(!is_master, Ordering::Relaxed);
         if !is_master {
-            self.cancel_correction();
+            self.cancel_clamping();
             return;
         }
 
@@ -370,15 +385,17 @@ impl ConsumerOffsetManager {
     }
 
     /// Updates a slave's table from its master's response to GET_ALL_CONSUMER_OFFSET (43).
-    /// `previous_master` is the master's previous response; see [`merge::offsets`]. The offsets up
-    /// to which groups have pulled from this slave are kept.
+    /// `previous_master` is the master's previous response; see [`merge::from_master`] for the
+    /// rules. Only committed offsets are merged: the offsets up to which groups have pulled from
+    /// this slave are kept.
     pub fn sync_from_master(
         &self,
         previous_master: Option<&ConsumerOffsetTable>,
         master: &ConsumerOffsetSerializeWrapper,
     ) {
-        // The merge works on cells, so every offset of either table needs one.
-        let _cells = self.activate(|_, _| true);
+        // The merge works on cells, so create one for each idle offset and for each key of the
+        // master. Holding `_cells` keeps the former from becoming idle again.
+        let _cells = self.create_cells_for_idle(|_, _| true);
         for key in master.offset_table.keys() {
             if let Some((topic, group)) = split_key(key) {
                 self.cell_or_insert(group, topic);
@@ -394,8 +411,8 @@ impl ConsumerOffsetManager {
                 let previous_offsets =
                     previous_master.map(|table| table.get(&key).unwrap_or(&NO_OFFSETS));
                 let mut offsets = cell.offsets.lock();
-                // A reset cannot stay pending here, because only the state log would report its
-                // end.
+                // Drop the pending resets. Only the state log reports that a consumer has received
+                // a reset, so on a slave that copies responses they would stay pending forever.
                 offsets.pending_resets.clear();
 
                 let GroupTopicOffsets {
@@ -404,13 +421,14 @@ impl ConsumerOffsetManager {
                     ..
                 } = &mut *offsets;
                 let pending_count = slave_commit_bases.len();
-                let merged = merge::offsets(
+                let merged = merge::from_master(
                     committed,
                     slave_commit_bases,
                     previous_offsets,
                     master_offsets,
                 );
-                if merged != *committed || slave_commit_bases.len() != pending_count {
+                let has_resolved_slave_commits = slave_commit_bases.len() != pending_count;
+                if merged != *committed || has_resolved_slave_commits {
                     *committed = merged;
                     is_changed = true;
                     if committed.is_empty() {
@@ -475,8 +493,8 @@ impl ConsumerOffsetManager {
     /// GET_ALL_CONSUMER_OFFSET (43); see [`merge::returning_master_offsets`]. `is_logged` says
     /// whether this table was rebuilt from the state log.
     pub fn recover_from_slaves(&self, slaves: &[ConsumerOffsetSerializeWrapper], is_logged: bool) {
-        // The merge works on cells, so the light queues of the slaves need one until it has
-        // finished.
+        // The merge works on cells, so create one for each light queue that a slave lists. Holding
+        // `_cells` keeps these offsets from becoming idle until the merge has finished.
         let keys = slaves.iter().flat_map(|slave| slave.offset_table.keys());
         let _cells: Vec<_> = keys
             .filter_map(|key| split_key(key).filter(|(topic, _)| store::is_light_queue(topic)))
@@ -492,8 +510,11 @@ impl ConsumerOffsetManager {
                 table.insert(key_of(topic, group), committed);
             }
         }
-        let counter = (!is_logged).then_some(version.counter);
-        merge::returning_master_offsets(&mut table, counter, slaves);
+
+        // A table from the state log is newer than any copy on a slave, so it is passed without a
+        // version.
+        let master_version = (!is_logged).then_some(version.counter);
+        merge::returning_master_offsets(&mut table, master_version, slaves);
 
         // Write back the offsets that have changed, except where a reset is pending.
         for (key, committed) in table {
@@ -506,8 +527,8 @@ impl ConsumerOffsetManager {
             let cell = self.cell_or_insert(group, topic);
             let mut offsets = cell.offsets.lock();
             for (queue_id, offset) in committed {
-                let is_reset = offsets.pending_resets.contains_key(&queue_id);
-                if offsets.committed.get(&queue_id) != Some(&offset) && !is_reset {
+                let is_reset_pending = offsets.pending_resets.contains_key(&queue_id);
+                if offsets.committed.get(&queue_id) != Some(&offset) && !is_reset_pending {
                     self.set((group, topic), &mut offsets, queue_id, offset);
                 }
             }
@@ -529,18 +550,20 @@ impl ConsumerOffsetManager {
     /// replaced, or if the table came from another broker. Call this before a master accepts its
     /// first message.
     ///
-    /// `cached_end_offset` returns `None` for a queue whose files have not been read yet;
-    /// [`Self::report_queue_end`] must be called once they are. Before a queue is checked, `extend`
-    /// receives its topic and its highest committed offset, and may move the end of the queue there
-    /// instead.
-    pub fn correct(
+    /// `cached_end_offset` returns `None` for a queue whose files have not been read yet. Such a
+    /// queue is clamped later, when the caller reports its end with [`Self::report_queue_end`].
+    ///
+    /// Before a queue is checked, `extend_queue` receives its topic and its highest committed
+    /// offset. It may move the end of the queue to that offset, so that nothing has to be clamped.
+    pub fn clamp_to_queue_ends(
         &self,
         cached_end_offset: impl Fn(&str, i32) -> Option<i64>,
-        extend: impl Fn(&str, i64),
+        extend_queue: impl Fn(&str, i64),
     ) {
         // Idle offsets need a cell if they may have to be clamped.
-        let _cells = self
-            .activate(|queue, offset| cached_end_offset(queue, 0).is_none_or(|end| offset > end));
+        let _cells = self.create_cells_for_idle(|queue, offset| {
+            cached_end_offset(queue, 0).is_none_or(|end| offset > end)
+        });
         let unchecked = self.collect_offsets_to_clamp();
 
         let mut queues = Vec::new();
@@ -550,11 +573,11 @@ impl ConsumerOffsetManager {
             }
         }
 
-        // This is stored first, because the files of a queue may be read meanwhile, which calls
-        // `report_queue_end`.
+        // Store the unchecked offsets before asking for the ends. The files of a queue may be read
+        // at any time, and the resulting call of `report_queue_end` must find these offsets.
         *self.offsets_to_clamp_by_topic.lock() = unchecked;
         for (topic, queue_id, max_offset) in queues {
-            extend(&topic, max_offset);
+            extend_queue(&topic, max_offset);
             if let Some(end) = cached_end_offset(&topic, queue_id) {
                 self.report_queue_end(&topic, queue_id, end);
             }
@@ -585,12 +608,13 @@ impl ConsumerOffsetManager {
         by_topic
     }
 
-    /// Stops the correction, because another broker's log now decides where queues end.
-    fn cancel_correction(&self) {
+    /// Cancels [`Self::clamp_to_queue_ends`], because another broker's log now decides where queues
+    /// end.
+    fn cancel_clamping(&self) {
         self.offsets_to_clamp_by_topic.lock().clear();
     }
 
-    /// Whether [`Self::correct`] is still waiting for the end of this queue.
+    /// Whether [`Self::clamp_to_queue_ends`] is still waiting for the end of this queue.
     pub fn is_unchecked(&self, topic: &str, queue_id: i32) -> bool {
         let unchecked = self.offsets_to_clamp_by_topic.lock();
         unchecked
@@ -598,8 +622,9 @@ impl ConsumerOffsetManager {
             .is_some_and(|topic_offsets| topic_offsets.max_offset_by_queue.contains_key(&queue_id))
     }
 
-    /// Reports that the next message of this queue will get the offset `end`. If [`Self::correct`]
-    /// was waiting for this queue, offsets past `end` are clamped now.
+    /// Reports that the next message of this queue will get the offset `end`. If
+    /// [`Self::clamp_to_queue_ends`] was waiting for this queue, offsets past `end` are clamped
+    /// now.
     pub fn report_queue_end(&self, topic: &str, queue_id: i32, end: i64) {
         let mut unchecked = self.offsets_to_clamp_by_topic.lock();
         let Some(topic_offsets) = unchecked.get_mut(topic) else {
@@ -609,6 +634,8 @@ impl ConsumerOffsetManager {
             return;
         };
 
+        // `max_offset` is the highest offset of any group in this queue. Unless it is past the end,
+        // no group needs to be checked.
         let groups_to_check = if max_offset > end {
             &topic_offsets.groups[..]
         } else {
@@ -628,6 +655,7 @@ impl ConsumerOffsetManager {
                 "a consumer offset lay beyond the end of its queue"
             );
 
+            // Clamp the committed offset, and also the target of a pending reset.
             *offset = end;
             offsets
                 .pending_resets
@@ -660,6 +688,8 @@ impl ConsumerOffsetManager {
         let previous = self.set((group, topic), &mut offsets, queue_id, offset);
         drop(offsets);
 
+        // An offset that moves backwards advances the table's version at once, so that the lower
+        // offset wins against older copies on slaves.
         if let Some(previous) = previous
             && previous > offset
         {
@@ -694,7 +724,7 @@ impl ConsumerOffsetManager {
 
     /// The committed offset; `None` if the group has never committed one for this queue.
     pub fn query(&self, group: &str, topic: &str, queue_id: i32) -> Option<i64> {
-        let offset = match self.place(group, topic) {
+        let offset = match self.locate(group, topic) {
             OffsetLocation::Cell(cell) => *cell.offsets.lock().committed.get(&queue_id)?,
             OffsetLocation::Idle(offset) if queue_id == 0 => offset?,
             OffsetLocation::Idle(_) => return None,
@@ -705,7 +735,7 @@ impl ConsumerOffsetManager {
     /// The position of a popping group in a queue, as `(reset target, committed offset)`. A pending
     /// reset is consumed by this call.
     pub fn position(&self, group: &str, topic: &str, queue_id: i32) -> (Option<i64>, Option<i64>) {
-        let cell = match self.place(group, topic) {
+        let cell = match self.locate(group, topic) {
             OffsetLocation::Cell(cell) => cell,
             OffsetLocation::Idle(offset) if queue_id == 0 => return (None, offset),
             OffsetLocation::Idle(_) => return (None, None),
@@ -773,7 +803,7 @@ impl ConsumerOffsetManager {
 
     /// All committed offsets of a group on a topic.
     pub fn offsets(&self, group: &str, topic: &str) -> Option<ConsumerOffsetsByQueue> {
-        let offsets = match self.place(group, topic) {
+        let offsets = match self.locate(group, topic) {
             OffsetLocation::Cell(cell) => cell.offsets.lock().committed.clone(),
             OffsetLocation::Idle(offset) => [(0, offset?)].into(),
         };
@@ -785,6 +815,9 @@ impl ConsumerOffsetManager {
         // The lock keeps a light queue from moving between the two tables.
         let groups = self.offsets_by_group.read();
         let mut topics = topics_where(groups.get(group), |offsets| !offsets.committed.is_empty());
+
+        // Add the light queues with idle offsets. The empty parent topic selects those that are not
+        // lite queues.
         if let Some(idle) = self.compact_light_queue_offsets.read().get(group) {
             idle.visit_page("", 0, usize::MAX, |queue, _| {
                 topics.insert(queue.to_owned());
@@ -925,8 +958,11 @@ impl ConsumerOffsetManager {
         self.encode_part(after, max_bytes, false)
     }
 
-    /// Encodes the offsets as [`Self::encode_after`] does. If `is_file` is set, adds the fields that
-    /// only the file has.
+    /// Encodes the offsets whose `topic@group` keys sort after `after` as JSON, up to about
+    /// `max_bytes`. Returns the text and, if more keys remain, the last key that it contains.
+    ///
+    /// A `max_bytes` of `usize::MAX` requests the whole table instead of a page. If `is_file` is
+    /// set, the text also has the fields that only the file needs.
     fn encode_part(
         &self,
         after: &str,
@@ -942,10 +978,12 @@ impl ConsumerOffsetManager {
         let checked_offset = self.slave_commits_state_log_offset.load(Ordering::Acquire);
         let mut tables = self.export_tables(after, has_lmq_table);
 
+        // The JSON is assembled by hand, because RocketMQ writes queue ids as keys without quotes.
         let mut out = String::with_capacity(64 + tables.offsets.len() * 64);
         out.push_str("{\"dataVersion\":");
         out.push_str(&json::to_string(&version));
-        if max_bytes == usize::MAX {
+        let is_whole_table = max_bytes == usize::MAX;
+        if is_whole_table {
             out.push_str(",\"groupTopicMap\":");
             out.push_str(&json::to_string(&tables.topics_by_group));
         }
@@ -957,6 +995,7 @@ impl ConsumerOffsetManager {
         out.push_str(",\"offsetTable\":");
         let last_key = push_offset_table(&mut out, &tables.offsets, max_bytes);
 
+        // A slave also reports which offsets were committed to it and have not reached the master.
         if self.is_replica() {
             // A page reports only the slave commits of its own keys.
             if let Some(last_key) = &last_key {
@@ -970,6 +1009,8 @@ impl ConsumerOffsetManager {
             }
         }
 
+        // The file records its position in the state log, so that older snapshots do not replace
+        // it.
         if is_file && let Some(offset) = state_log_offset {
             out.push_str(",\"stateLog\":");
             out.push_str(&json::to_string(&offset));
@@ -978,11 +1019,17 @@ impl ConsumerOffsetManager {
         (out, last_key)
     }
 
-    /// Copies the offsets whose keys sort after `after` into the tables of the JSON format. If
-    /// `has_lmq_table` is set, the offsets of light queue groups go into a table of their own.
+    /// Copies the offsets whose `topic@group` keys sort after `after` into the tables of the JSON
+    /// format.
+    ///
+    /// If `has_lmq_table` is set, the offsets of light queue groups go into a table of their own.
+    /// The offsets of light queues may be [omitted](Self::omits_light_offsets), except for commits
+    /// to this slave that the master does not have yet.
     fn export_tables(&self, after: &str, has_lmq_table: bool) -> ExportedTables {
         let omits_light_offsets = self.omits_light_offsets();
         let mut tables = ExportedTables::default();
+
+        // Adds the offsets of one group on one topic to the tables.
         let mut add = |group: &str, topic: &str, offsets: &GroupTopicOffsets| {
             let key = key_of(topic, group);
             let slave_commits = &offsets.master_offsets_at_slave_commit;
@@ -992,6 +1039,8 @@ impl ConsumerOffsetManager {
                 return;
             }
 
+            // The table for light queue groups has one offset for each key, which is that of queue
+            // 0.
             if has_lmq_table && store::is_light_queue(group) {
                 if let Some(offset) = offsets.committed.get(&0) {
                     tables.lmq_offsets.insert(key, *offset);
@@ -1008,7 +1057,8 @@ impl ConsumerOffsetManager {
             }
         };
 
-        // The lock is held for both loops, so that no offset moves between the two tables.
+        // Add the cells, and then the idle offsets of light queues. The table of cells stays locked
+        // during both loops, so that no offset moves between a cell and the idle map.
         let groups = self.offsets_by_group.read();
         for (group, topics) in groups.iter() {
             for (topic, cell) in topics {
@@ -1089,8 +1139,10 @@ impl ConsumerOffsetManager {
     }
 }
 
-/// Splits a `topic@group` key into topic and group. Only light queues and their groups can have the
-/// separator in their names: MQTT clients have names such as `GID@@@device`.
+/// Splits a `topic@group` key into `(topic, group)`.
+///
+/// The names of light queues and of their groups may contain `@` themselves, as in the MQTT name
+/// `GID@@@device`. Such a group is recognized by its prefix. Any other group follows the last `@`.
 pub fn split_key(key: &str) -> Option<(&str, &str)> {
     let light_group_marker = format!("{TOPIC_GROUP_SEPARATOR}{LIGHT_QUEUE_PREFIX}");
     match key.find(&light_group_marker) {
@@ -1227,7 +1279,7 @@ mod tests {
             ("T", 1) => None,
             _ => Some(0),
         };
-        manager.correct(known, |_, _| {});
+        manager.clamp_to_queue_ends(known, |_, _| {});
         assert_eq!(manager.query("G", "T", 0), Some(10));
         assert_eq!(manager.query("H", "T", 0), Some(5));
         assert_eq!(manager.query("G", "%RETRY%G", 0), Some(0));
@@ -1239,7 +1291,8 @@ mod tests {
         manager.report_queue_end("T", 1, 40);
         assert_eq!(manager.query("G", "T", 1), Some(60));
 
-        // Messages that arrived and were consumed since the end was requested.
+        // Offsets in messages that arrived and were consumed after the end of the queue was
+        // requested.
         let known = |topic: &str, queue| {
             if (topic, queue) == ("T", 1) {
                 manager.commit("G", "T", 1, 61);
@@ -1247,12 +1300,12 @@ mod tests {
             }
             None
         };
-        manager.correct(known, |_, _| {});
+        manager.clamp_to_queue_ends(known, |_, _| {});
         assert_eq!(manager.query("G", "T", 1), Some(61));
 
         manager.commit("G", "T", 1, 60);
-        manager.correct(|_, _| None, |_, _| {});
-        manager.cancel_correction();
+        manager.clamp_to_queue_ends(|_, _| None, |_, _| {});
+        manager.cancel_clamping();
         manager.report_queue_end("T", 1, 0);
         assert_eq!(manager.query("G", "T", 1), Some(60));
     }

@@ -97,10 +97,11 @@ impl SubscriptionGroupManager {
     }
 
     /// The settings of a group. An unknown group is created if `auto_create` is set or if it is a
-    /// system group (upstream `findSubscriptionGroupConfig`).
+    /// system group (upstream `findSubscriptionGroupConfig`). Returns `None` if the group may not
+    /// be created, its name is invalid, or there are too many groups.
     ///
-    /// If the state log rejects the change, for example on a follower, the default settings are
-    /// returned without creating the group. The client also contacts the leader, which creates it.
+    /// If the state log rejects the new group, for example on a follower, the default settings are
+    /// returned without creating it. The client also contacts the leader, which creates the group.
     pub fn find_or_create(
         &self,
         group: &str,
@@ -148,6 +149,8 @@ impl SubscriptionGroupManager {
             return None;
         }
 
+        // `QuotaLimiter::new` returns the old limiter if the quota is unchanged. Store any other
+        // one.
         let mut limiters = self.quota_limiters.lock();
         let old_limiter = limiters.get(&group.group_name);
         let limiter = QuotaLimiter::new(QuotaScope::Group, quota, old_limiter)?;
@@ -274,6 +277,7 @@ impl SubscriptionGroupManager {
             .extend(slave_tables.forbidden_bits_by_group_topic);
         inner.groups.extend(slave_tables.groups);
 
+        // The new version must exceed both this broker's and the slave's.
         let local_counter = inner.data_version.counter;
         inner.data_version = slave_tables.data_version;
         inner.data_version.counter = inner.data_version.counter.max(local_counter);
@@ -314,8 +318,10 @@ impl SubscriptionGroupManager {
         bits.is_some_and(|bits| bits & (1 << bit) != 0)
     }
 
-    /// Forbids or permits an operation of the group on the topic (request 353). The group's
-    /// restrictions on other topics are kept, unlike in upstream's
+    /// Forbids or permits an operation of the group on the topic (request 353). `bit` selects the
+    /// operation, as its position in the group's mask of forbidden operations on that topic.
+    ///
+    /// The group's restrictions on other topics are kept, unlike in upstream's
     /// `SubscriptionGroupManager.clearForbidden`.
     pub fn forbid(
         &self,
@@ -326,22 +332,24 @@ impl SubscriptionGroupManager {
     ) -> Result<(), PutError> {
         let mut inner = self.inner.write();
         let mut row = inner.row(config);
-        let old_bits = row.forbidden.get(topic).copied().unwrap_or(0);
-        let new_bits = if forbidden {
-            old_bits | 1 << bit
+        let old_mask = row.forbidden.get(topic).copied().unwrap_or(0);
+        let new_mask = if forbidden {
+            old_mask | 1 << bit
         } else {
-            old_bits & !(1 << bit)
+            old_mask & !(1 << bit)
         };
-        if new_bits == old_bits {
+        if new_mask == old_mask {
             return Ok(());
         }
 
-        if new_bits == 0 {
+        if new_mask == 0 {
             row.forbidden.remove(topic);
         } else {
-            row.forbidden.insert(topic.to_owned(), new_bits);
+            row.forbidden.insert(topic.to_owned(), new_mask);
         }
 
+        // Queue the change for the state log first, so that the tables stay unchanged if that
+        // fails.
         self.changes_pending_state_log
             .push(MetadataChange::Groups(vec![row.clone()]))?;
         tracing::info!(
@@ -371,8 +379,8 @@ impl SubscriptionGroupManager {
         self.save();
     }
 
-    /// Advances the version, drops the limiters of groups that cannot have a quota any more, and saves
-    /// the tables.
+    /// Advances the version, drops the limiters of groups that cannot have a quota any more, and
+    /// saves the tables.
     fn changed(&self, inner: &mut SubscriptionGroupTables) {
         inner.data_version.next_version(self.clock.now_ms());
         let has_attributes = |group: &Arc<SubscriptionGroupConfig>| !group.attributes.is_empty();

@@ -137,7 +137,8 @@ pub struct Topic {
     /// Whether the topic is registered with the name servers. Until it is, send responses are
     /// delayed briefly, so that a client that then requests the route finds the topic.
     is_registered_with_namesrv: AtomicBool,
-    /// Created on first use, because most of 100,000 topics may never be used.
+    /// Created on first use, because a broker may have 100,000 topics, most of which are never
+    /// used.
     runtime_state: OnceLock<Box<TopicRuntimeState>>,
 }
 
@@ -226,7 +227,7 @@ impl Topic {
 
     /// Maps the queue id of a message that was sent earlier to a queue that still exists. The topic
     /// may have fewer queues now, and nobody would read the removed ones.
-    pub fn queue_now(&self, queue_id: i32) -> i32 {
+    pub fn existing_queue_id(&self, queue_id: i32) -> i32 {
         let queues = self
             .config
             .read_queue_nums
@@ -333,7 +334,8 @@ pub struct TopicConfigManager {
 }
 
 impl TopicConfigManager {
-    /// Reads `topics.json` and adds missing system topics.
+    /// Reads `topics.json` and adds missing system topics. Fails if the file cannot be read, or has
+    /// a topic that this broker cannot serve.
     pub fn load(
         path: PathBuf,
         config: &BrokerConfig,
@@ -343,6 +345,9 @@ impl TopicConfigManager {
         unlogged: Arc<UnloggedMetadataChanges>,
     ) -> Result<Self, config_file::ConfigFileError> {
         let mut stored = config_file::read::<TopicsJsonFile>(&path)?.unwrap_or_default();
+
+        // If Apache's broker used the store last, the mappings of static topics are in another
+        // file.
         mapping_file::take_over(&path, &mut stored.topic_config_table)?;
 
         let mut topics = TopicsByName::default();
@@ -358,8 +363,8 @@ impl TopicConfigManager {
 
         let system_configs = system_topics(config);
         for topic in &system_configs {
-            // System topics are reset at each start, whatever the file contains (upstream
-            // `TopicConfigManager.init`).
+            // Reset a system topic whose permission or queue count in the file differs from what
+            // the configuration requires (upstream `TopicConfigManager.init`).
             let is_up_to_date = topics
                 .get(topic.topic_name.as_str())
                 .is_some_and(|existing| {
@@ -371,8 +376,8 @@ impl TopicConfigManager {
             }
         }
 
-        // The first registration contains all these topics, and clients cannot find the broker
-        // before that registration.
+        // No send to these topics needs to wait for their registration. They are all part of the
+        // first registration, and clients cannot find the broker before it.
         topics.iter().for_each(|t| t.set_registered());
 
         let mut version = stored.data_version;
@@ -489,15 +494,19 @@ impl TopicConfigManager {
         self.publish(&old_table, topics);
 
         self.registrar.topics_changed(names);
+
+        // If a topic is or was spread over all broker groups, the other masters must learn its
+        // queues.
         if affects_placement {
             self.order_layout_sync_tracker.announce();
         }
         Ok(())
     }
 
-    /// Creates the topic of a send request from the template that the producer names. Returns
-    /// `None` if the template is missing or lacks the inherit permission.
-    pub fn create_in_send(
+    /// Creates the topic of a send request from the template that the producer names. Returns the
+    /// new topic, or the existing one if another request has just created it. Returns `None` if the
+    /// template is missing or lacks the inherit permission.
+    pub fn create_from_template(
         &self,
         request: AutoCreateTopicParams<'_>,
         remote: SocketAddr,
@@ -516,6 +525,8 @@ impl TopicConfigManager {
             return Ok(None);
         }
 
+        // The producer chooses the number of queues, up to that of the template. The new topic does
+        // not get the inherit permission, so it cannot be a template itself.
         let queues = request
             .default_queue_nums
             .min(template.write_queue_nums)
@@ -534,6 +545,7 @@ impl TopicConfigManager {
             ..TopicConfig::default()
         };
 
+        // Add the topic here, and have it created on the other masters of the cluster too.
         tracing::info!(topic = request.topic, queues, %remote, "created by a send");
         let topic = self.insert(&old_table, config)?;
         self.registrar.created_by_send(topic.config.clone());
@@ -574,8 +586,9 @@ impl TopicConfigManager {
     /// topics that exist only on this broker. Returns false, and changes nothing, if the versions
     /// are equal.
     ///
-    /// The queues of a topic that the master has deleted are kept until its messages are deleted
-    /// from the log, because the next message shows whether the topic was created again.
+    /// If the master has deleted a topic, only its settings are removed here. Its queues are kept
+    /// until its messages are deleted from the log, because only the topic's next message shows
+    /// whether it was created again.
     pub fn sync_from_master(
         &self,
         version: DataVersion,
@@ -605,8 +618,8 @@ impl TopicConfigManager {
         true
     }
 
-    /// Restores the table from a slave's response to GET_ALL_TOPIC_CONFIG (21), if the state log
-    /// does not have it.
+    /// Restores the table from a slave's response to GET_ALL_TOPIC_CONFIG (21). Call this only if
+    /// the state log does not have the table.
     ///
     /// If `has_lost_table` is set, this broker has lost its own table, so the slave's is always
     /// used. Otherwise the slave's table is used only if it has seen more changes. Topics that
@@ -717,13 +730,15 @@ impl TopicConfigManager {
         Ok(true)
     }
 
-    /// Sets the order flag on the topics in `ordered`, the KV configuration of the name servers,
-    /// and clears it on all others.
+    /// Makes the `order` flag of each topic match the name servers' KV configuration of ordered
+    /// topics: sets the flag if the topic's name is a key of `ordered`, and clears it otherwise.
     pub fn update_order_topics(&self, ordered: &BTreeMap<String, String>) {
         let _writing = self.write_lock.lock();
         let old_table = self.table.load_full();
 
-        // This runs after each registration, and mostly finds nothing to change.
+        // This runs after each registration and mostly finds nothing to change, so avoid scanning
+        // all topics. The flags are right if every listed topic has the flag, and no further topic
+        // has it.
         let listed_topics = || ordered.keys().filter_map(|name| old_table.get(name));
         let is_up_to_date = listed_topics().all(|topic| topic.config.order)
             && listed_topics().count() == old_table.topics.order_topic_count;
@@ -749,7 +764,8 @@ impl TopicConfigManager {
             .iter()
             .map(|c| c.topic_name.as_str())
             .collect();
-        // If the state log rejects the change, the next registration retries it.
+        // Publish the change only if the state log accepts it. Otherwise the call after the next
+        // registration tries again.
         let push_result = self
             .changes_pending_state_log
             .push(MetadataChange::Topics(changed_configs.clone()));
@@ -789,7 +805,7 @@ impl TopicConfigManager {
 
     /// Advances the version and registers all topics again. Call this when the broker's permission
     /// has changed.
-    pub fn touch(&self) {
+    pub fn advance_version(&self) {
         let _writing = self.write_lock.lock();
         let old_table = self.table.load_full();
         self.publish(&old_table, old_table.topics.clone());
@@ -802,7 +818,8 @@ impl TopicConfigManager {
         self.save(self.table.load_full());
     }
 
-    /// Adds a new topic, queues it for the state log and registers it. The caller holds `write_lock`.
+    /// Adds a new topic, queues it for the state log and registers it. The caller holds
+    /// `write_lock`.
     fn insert(
         &self,
         old_table: &Arc<TopicTable>,
@@ -865,7 +882,7 @@ fn replicated_topic(previous: Option<&Arc<Topic>>, config: &TopicConfig) -> Arc<
     topic
 }
 
-fn topic(name: &str, queues: i32, perm: i32) -> TopicConfig {
+fn topic_config(name: &str, queues: i32, perm: i32) -> TopicConfig {
     TopicConfig {
         topic_name: name.to_owned(),
         read_queue_nums: queues,
@@ -883,7 +900,7 @@ fn template(config: &BrokerConfig) -> TopicConfig {
     } else {
         0
     };
-    topic(
+    topic_config(
         AUTO_CREATE_TOPIC_KEY_TOPIC,
         config.default_topic_queue_nums,
         perm::READ | perm::WRITE | inherit_bit,
@@ -893,6 +910,8 @@ fn template(config: &BrokerConfig) -> TopicConfig {
 /// The settings of the system topics that a broker with this configuration has.
 fn system_topics(config: &BrokerConfig) -> Vec<TopicConfig> {
     let read_write = perm::READ | perm::WRITE;
+    // The topics that are named after the cluster and the broker always exist, but clients can use
+    // them only if they are enabled.
     let perm_if_enabled = |enabled: bool| {
         if enabled {
             read_write | perm::INHERIT
@@ -903,25 +922,26 @@ fn system_topics(config: &BrokerConfig) -> Vec<TopicConfig> {
     let delay_level_count = config::broker::parse_delay_levels(&config.message_delay_level)
         .map_or(0, |levels| i32::try_from(levels.len()).unwrap_or(0));
 
+    // The second argument of `topic_config` is the number of queues.
     let mut topics = vec![
-        topic(SELF_TEST_TOPIC, 1, read_write),
+        topic_config(SELF_TEST_TOPIC, 1, read_write),
         template(config),
-        topic(BENCHMARK_TOPIC, BENCHMARK_QUEUES, read_write),
-        topic(
+        topic_config(BENCHMARK_TOPIC, BENCHMARK_QUEUES, read_write),
+        topic_config(
             &config.broker_cluster_name,
             CLUSTER_TOPIC_QUEUES,
             perm_if_enabled(config.cluster_topic_enable),
         ),
-        topic(
+        topic_config(
             &config.broker_name,
             1,
             perm_if_enabled(config.broker_topic_enable),
         ),
-        topic(OFFSET_MOVED_EVENT, 1, read_write),
-        topic(SCHEDULE_TOPIC, delay_level_count.max(1), read_write),
-        topic(TRANS_HALF_TOPIC, 1, read_write),
-        topic(TRANS_OP_HALF_TOPIC, 1, read_write),
-        topic(
+        topic_config(OFFSET_MOVED_EVENT, 1, read_write),
+        topic_config(SCHEDULE_TOPIC, delay_level_count.max(1), read_write),
+        topic_config(TRANS_HALF_TOPIC, 1, read_write),
+        topic_config(TRANS_OP_HALF_TOPIC, 1, read_write),
+        topic_config(
             &format!("{}_REPLY_TOPIC", config.broker_cluster_name),
             1,
             read_write,
@@ -929,10 +949,10 @@ fn system_topics(config: &BrokerConfig) -> Vec<TopicConfig> {
     ];
 
     if config.timer_wheel_enable {
-        topics.push(topic(store::TIMER_TOPIC, 1, read_write));
+        topics.push(topic_config(store::TIMER_TOPIC, 1, read_write));
     }
     if config.trace_topic_enable {
-        topics.push(topic(&config.msg_trace_topic_name, 1, read_write));
+        topics.push(topic_config(&config.msg_trace_topic_name, 1, read_write));
     }
 
     // The broker and the cluster may have the same name. In that case the cluster's topic is kept,
@@ -942,7 +962,8 @@ fn system_topics(config: &BrokerConfig) -> Vec<TopicConfig> {
     topics
 }
 
-/// Whether a topic with messages should be in the table of topics.
+/// Whether a topic that has messages should have settings in the table of topics. The state log and
+/// light queues have none.
 pub fn needs_settings(topic: &str) -> bool {
     topic != STATE_TOPIC && !store::is_light_queue(topic)
 }
@@ -984,7 +1005,8 @@ pub fn validate_config(config: &TopicConfig) -> Result<(), InvalidTopicConfig> {
             return Err(InvalidTopicConfig::QueueCount { field, queues });
         }
     }
-    if !(0..=perm::PRIORITY * 2 - 1).contains(&config.perm) {
+    let all_perm_bits = perm::PRIORITY | perm::READ | perm::WRITE | perm::INHERIT;
+    if !(0..=all_perm_bits).contains(&config.perm) {
         return Err(InvalidTopicConfig::Permission(config.perm));
     }
     check_attributes(config)?;
@@ -1138,7 +1160,7 @@ mod tests {
         let topics = fixture.load();
         let before = *topics.table().version();
         let made = topics
-            .create_in_send(request("T", "TBW102", 4), REMOTE)
+            .create_from_template(request("T", "TBW102", 4), REMOTE)
             .unwrap()
             .unwrap();
         assert_eq!(
@@ -1151,7 +1173,7 @@ mod tests {
         );
         assert_eq!(topics.table().version().counter, before.counter + 1);
         let many = topics
-            .create_in_send(request("Many", "TBW102", 100), REMOTE)
+            .create_from_template(request("Many", "TBW102", 100), REMOTE)
             .unwrap()
             .unwrap();
         assert_eq!(
@@ -1160,14 +1182,14 @@ mod tests {
         );
         assert!(
             topics
-                .create_in_send(request("U", "T", 4), REMOTE)
+                .create_from_template(request("U", "T", 4), REMOTE)
                 .unwrap()
                 .is_none(),
             "T may not be inherited from"
         );
         assert!(
             topics
-                .create_in_send(request("U", "nowhere", 4), REMOTE)
+                .create_from_template(request("U", "nowhere", 4), REMOTE)
                 .unwrap()
                 .is_none()
         );
@@ -1182,7 +1204,7 @@ mod tests {
         assert!(
             closed
                 .load()
-                .create_in_send(request("T", "TBW102", 4), REMOTE)
+                .create_from_template(request("T", "TBW102", 4), REMOTE)
                 .unwrap()
                 .is_none()
         );

@@ -27,12 +27,16 @@ fn message_type(config: &TopicConfig) -> &str {
         .map_or("", |kind| kind)
 }
 
-/// Makes [`PLACEMENT_CLUSTER`] the default for a topic that cannot have received message groups
-/// from gRPC clients before this change. `before` and `after` are the topic's old and new settings,
-/// and `checks_types` is `enableTopicMessageTypeCheck`.
+/// Sets the placement attributes of a topic that is being created or changed. `before` and `after`
+/// are its old and new settings, and `checks_types` is `enableTopicMessageTypeCheck`.
 ///
-/// The queue list of a new topic is discarded, because the topic may be a copy from another
-/// cluster, whose broker groups would never respond.
+/// If the topic only now begins to accept message groups from gRPC clients, [`PLACEMENT_CLUSTER`]
+/// becomes its default. A topic that accepted them before keeps its placement, so that existing
+/// message groups stay in their queues.
+///
+/// The queue list is discarded if the topic is not spread over broker groups. It is also discarded
+/// for a new topic, which may be a copy from another cluster whose broker groups would never
+/// respond.
 pub fn set_default_placement(
     before: Option<&TopicConfig>,
     after: &mut TopicConfig,
@@ -50,8 +54,9 @@ pub fn set_default_placement(
     }
 }
 
-/// Restores the attributes that only brokers may write from `before` into `after`. These attributes
-/// decide where messages go.
+/// Copies the attributes that only brokers may write from a topic's old settings (`before`) to its
+/// new ones (`after`). A request must not change these attributes, because they decide where
+/// messages go.
 pub fn keep_order_queues(before: &TopicConfig, after: &mut TopicConfig) {
     for key in [ORDER_QUEUES, ORDER_WRITER] {
         match before.attributes.get(key) {
@@ -66,8 +71,9 @@ pub struct OrderTopicQueueLayout {
     /// The queue counts of all broker groups. `None` until a sync round has reached all registered
     /// masters.
     pub queue_counts: Option<OrderTopicQueueCounts>,
-    /// The sync round that the first send has requested. Tools create or change a topic on one
-    /// broker group after another, so an earlier round may have seen only part of the change.
+    /// The number of the sync round that was requested by the first send to this topic. Earlier
+    /// rounds do not suffice: tools create or change a topic on one broker group after another, so
+    /// such a round may have seen only part of the change.
     pub first_sync_round: OnceLock<u64>,
 }
 
@@ -170,13 +176,16 @@ impl TopicConfigManager {
         }
     }
 
-    /// Calls `next` for each topic with an [`OrderTopicQueueLayout`], and stores the queue list
-    /// that it returns, if any. `broker_name` is the name of this broker group. Returns whether any
-    /// list has changed.
+    /// Updates the queue list of each topic that is spread over all broker groups. Returns whether
+    /// any topic has changed.
+    ///
+    /// `new_queue_counts` returns the new list of a topic, or `None` to leave the topic alone. The
+    /// list is stored in the topic's attributes, together with `broker_name`, the name of this
+    /// broker group, as its writer.
     pub fn update_order_queues(
         &self,
         broker_name: &str,
-        next: impl Fn(&Topic, &OrderTopicQueueLayout) -> Option<OrderTopicQueueCounts>,
+        new_queue_counts: impl Fn(&Topic, &OrderTopicQueueLayout) -> Option<OrderTopicQueueCounts>,
     ) -> Result<bool, PutError> {
         let _writing = self.write_lock.lock();
         let old_table = self.table.load_full();
@@ -186,11 +195,13 @@ impl TopicConfigManager {
             let Some(layout) = topic.order_queue_layout.as_deref() else {
                 continue;
             };
-            let Some(queues) = next(topic, layout) else {
+            let Some(queues) = new_queue_counts(topic, layout) else {
                 continue;
             };
-            let is_renamed = topic.former_order_writer(broker_name).is_some();
-            if !is_renamed && layout.queue_counts.as_ref() == Some(&queues) {
+
+            // An unchanged list is rewritten only if it was written under another broker name.
+            let is_broker_renamed = topic.former_order_writer(broker_name).is_some();
+            if !is_broker_renamed && layout.queue_counts.as_ref() == Some(&queues) {
                 continue;
             }
 
@@ -205,6 +216,8 @@ impl TopicConfigManager {
             return Ok(false);
         }
 
+        // Queue the change for the state log first, so that the table stays unchanged if that
+        // fails.
         let configs = changed_topics.iter().map(|topic| topic.config.clone());
         self.changes_pending_state_log
             .push(MetadataChange::Topics(configs.collect()))?;

@@ -19,7 +19,8 @@ const MAX_KEPT_BYTES: u64 = 64 << 20;
 const MAX_KEPT_CUTS: usize = 4;
 /// The size of the chunks in which truncated bytes are copied.
 const COPY_BYTES: u64 = 256 << 10;
-/// The size of a spare file is a multiple of this block size.
+/// The size of a spare file, which reserves disk space for [`write`](fn@write), is a multiple of
+/// this block size.
 const BLOCK_BYTES: usize = 4 << 10;
 
 /// The content of a member's [`ReplicaStateFiles`].
@@ -71,8 +72,8 @@ impl ReplicaStateFiles {
     }
 
     /// Marks the member as untrusted after a power cut, and removes the epochs of a replaced log.
-    /// Call it before anything else that can fail at startup, because the next start would not know
-    /// of the power cut.
+    /// Call it before anything else that can fail at startup: after a failed start, the next one
+    /// would no longer know of the power cut.
     pub(crate) fn record_power_loss(&self, store: &MessageStore) -> io::Result<()> {
         if store.was_log_replaced() {
             // The epochs of another log would cause a wrong truncation of this one. Without epochs,
@@ -91,12 +92,15 @@ impl ReplicaStateFiles {
             state.is_trusted = false;
             write(&self.state_path, &serde_json::to_vec(&state)?)
         };
-        // If the write fails, remove the file, which works even on a full disk.
+        // If the write fails, remove the file instead. That works even on a full disk, and a member
+        // without the file is untrusted too.
         distrust().or_else(|_| remove(&self.state_path))
     }
 
-    /// Reads the files. Content that does not apply to the current log is reset, and saved again.
+    /// Reads the member's id, epochs and state from their files. Content that does not apply to the
+    /// current log is reset, and the files are updated.
     pub(super) fn load(&mut self, store: &MessageStore) -> io::Result<PersistedMemberState> {
+        // The identity file contains `cluster#name#id`.
         let parse_id = |text: &str| {
             text.trim()
                 .strip_prefix(&self.cluster_and_broker_name_prefix)
@@ -116,14 +120,18 @@ impl ReplicaStateFiles {
 
         let mut content = self.saved.clone();
         if store.written_offset() == store.min_phy_offset() {
-            // Somebody may have removed only the log.
+            // The log is empty, perhaps because somebody removed it and left these files. The
+            // epochs and the log id then describe a log that is gone.
             content.epochs = MasterEpochHistory::default();
             content.state.log_id = None;
         }
         if content.epochs.highest() == 0 {
-            // Without its epochs a log must be compared by checksums.
+            // Without epochs, the log must be compared with the master's by checksums. Dropping the
+            // log id causes that.
             content.state.log_id = None;
         }
+
+        // A member is trusted only for a log whose id is known.
         content.state.is_trusted &= content.state.log_id.is_some();
 
         self.save(&content)?;
@@ -138,8 +146,8 @@ impl ReplicaStateFiles {
             return main_file;
         }
 
-        // A crash can leave a partial backup, which is ignored. A read error is returned, because
-        // that backup may contain all epochs.
+        // A backup that cannot be decoded was left incomplete by a crash, and is ignored. An I/O
+        // error is returned, because the unreadable backup may contain all epochs.
         let decode = |text: &str| Ok::<_, Infallible>(MasterEpochHistory::decode(text).ok());
         let backup = read(&self.epochs_backup(), decode)?;
         backup
@@ -231,7 +239,7 @@ fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
         .and_then(|()| store::replace_file(path, bytes))
         .or_else(|error| replace_with_spare().map_err(|_| with_path(path, &error)))?;
 
-    // Prepare the spare file for the next write.
+    // Reserve disk space for the next write in the spare file, with room for the content to grow.
     let size = (2 * bytes.len()).next_multiple_of(BLOCK_BYTES);
     if !fs::metadata(&spare).is_ok_and(|spare| spare.len() >= size as u64) {
         // If this fails, the next write tries again.
@@ -244,8 +252,12 @@ fn spare_path(path: &Path) -> PathBuf {
     path.with_added_extension("spare")
 }
 
-/// Copies a part of the log that is about to be truncated to `truncated/EPOCH-POSITION`, and
-/// returns that path. An asynchronous master may have acknowledged messages in this part.
+/// Copies a part of the log that is about to be truncated to `truncated/EPOCH-POSITION` under
+/// `root`, and returns that path. An asynchronous master may have acknowledged messages in this
+/// part, so an administrator may want to recover them.
+///
+/// Only the first [`MAX_KEPT_BYTES`] are copied, and only the last [`MAX_KEPT_CUTS`] copies are
+/// kept.
 pub(super) fn keep_truncated(
     store: &MessageStore,
     root: &Path,
@@ -255,7 +267,8 @@ pub(super) fn keep_truncated(
     let directory = root.join("truncated");
     store::ensure_private_dir(&directory)?;
 
-    // Delete the oldest copies to make room for this one.
+    // Delete the oldest copies to make room for this one. The names are padded with zeros, so they
+    // sort from oldest to newest.
     let paths = fs::read_dir(&directory)?.map(|entry| entry.map(|entry| entry.path()));
     let mut older_copies = paths.collect::<io::Result<Vec<_>>>()?;
     older_copies.sort();

@@ -25,12 +25,13 @@ const CONTROLLER_ELECTION_LIMIT: Duration = Duration::from_secs(3);
 /// A member may not lead if it reaches the controller, but cannot register for this many election
 /// timeouts: no client would find it.
 const UNREGISTERED_TIMEOUTS: u32 = 3;
-/// The interval in which the other members are asked while the controller does not respond.
+/// How often the other members are asked for the group's state while the controller does not
+/// respond.
 const PEER_INTERVAL: Duration = Duration::from_millis(250);
 /// The timeout of a request to another member.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// After two rounds in a row have missed the leader, heartbeats go through a follower for this many
-/// election timeouts.
+/// How long heartbeats go through a follower, in election timeouts, once the leader has been
+/// unreachable for two heartbeats in a row.
 const FORWARDING_TIMEOUTS: u32 = 5;
 
 /// How heartbeats reach the controller's leader: directly, or through a follower.
@@ -38,11 +39,11 @@ const FORWARDING_TIMEOUTS: u32 = 5;
 struct ControllerLeaderRoute {
     /// The index of the last known leader in `controllerAddr`.
     leader_address_index: usize,
-    forwarder: Option<HeartbeatRelayRoute>,
+    forwarder: Option<HeartbeatForwarder>,
 }
 
 /// A follower that forwards heartbeats to a leader that this member does not reach.
-struct HeartbeatRelayRoute {
+struct HeartbeatForwarder {
     address: String,
     /// The leader's id in `controllerDLegerPeers`.
     leader_id: String,
@@ -52,6 +53,9 @@ struct HeartbeatRelayRoute {
 }
 
 /// Sends heartbeats until the broker stops: periodically, and at once when one is requested.
+///
+/// Each heartbeat says whether this member may lead. That requires a log that accepts appends, a
+/// registration that has not been failing for too long, and a broker that is not shutting down.
 pub(super) async fn run(failover: &FailoverService) {
     let broker = &failover.broker;
     let store = &broker.store;
@@ -66,13 +70,17 @@ pub(super) async fn run(failover: &FailoverService) {
     let mut unregistered_since = clock.monotonic();
 
     loop {
-        if registration.registered_servers() > 0 || registration.last_error().is_none() {
+        let is_registration_failing =
+            registration.registered_servers() == 0 && registration.last_error().is_some();
+        if !is_registration_failing {
             unregistered_since = clock.monotonic();
         }
         let may_lead = health.accepts_appends(CommitLogHealthSample::of(store), Instant::now())
             && clock.monotonic() - unregistered_since < unregistered_limit
             && !is_shutting_down(broker);
 
+        // Building the report updates the member's state, so publish that state before waiting for
+        // the controller.
         let replica_count = usize::try_from(broker.node.config().total_replicas).unwrap_or(1);
         let log_range = store.min_phy_offset()..store.written_offset();
         let sent_at = clock.monotonic();
@@ -88,6 +96,8 @@ pub(super) async fn run(failover: &FailoverService) {
                     tracing::info!("the controller answers again after {} s", outage.as_secs());
                 }
 
+                // Record whether the controller could replace this member, because a stopping
+                // master waits only while it can expect a successor.
                 let lacks_successor = !may_lead && !response.has_candidate;
                 failover
                     .member()
@@ -98,8 +108,8 @@ pub(super) async fn run(failover: &FailoverService) {
                     .store(lacks_successor, Ordering::Release);
             }
             Err(reason) => {
-                // A failed registration counts against this member only while it reaches the
-                // controller.
+                // The registration has probably failed for the same reason. That makes this member
+                // unfit only while it reaches the controller, so restart the measurement.
                 unregistered_since = clock.monotonic();
                 if clock.monotonic() - answered_at > QUIET_OUTAGE
                     && log_throttle.record_failure(Instant::now(), &reason.to_string())
@@ -108,6 +118,9 @@ pub(super) async fn run(failover: &FailoverService) {
                 }
 
                 failover.election().set_controller_contact(Err(reason));
+
+                // A controller that stays away longer than its own election takes will not name a
+                // successor.
                 let is_controller_lost =
                     clock.monotonic() - answered_at >= CONTROLLER_ELECTION_LIMIT;
                 failover
@@ -116,6 +129,7 @@ pub(super) async fn run(failover: &FailoverService) {
             }
         }
 
+        // Publish what the response has changed, and wait until the next heartbeat is due.
         failover.refresh();
         let _ = timeout(HEARTBEAT_INTERVAL, failover.heartbeat_requested.notified()).await;
     }
@@ -162,20 +176,22 @@ async fn send(
     let request =
         RemotingCommand::request(request_code::CONTROLLER_MEMBER_HEARTBEAT).json_body(report);
 
-    // Keep using a forwarder until it expires.
-    let is_expired = |relay: &mut HeartbeatRelayRoute| {
-        relay
+    // Keep using a forwarder until it expires. An expired one shows that an earlier heartbeat has
+    // already missed the leader.
+    let is_expired = |forwarder: &mut HeartbeatForwarder| {
+        forwarder
             .expires_at
             .is_none_or(|expires_at| expires_at <= Instant::now())
     };
-    let was_forwarded = route.forwarder.take_if(is_expired).is_some();
+    let has_missed_leader_before = route.forwarder.take_if(is_expired).is_some();
     if let Some(result) = forward(failover, route, &request).await {
         return result;
     }
 
     // Look for the leader, and remember a follower that could forward the heartbeat.
     let addresses = &failover.controller_addresses;
-    let period = failover.broker.node.settings.election_timeout.duration() * FORWARDING_TIMEOUTS;
+    let forwarding_period =
+        failover.broker.node.settings.election_timeout.duration() * FORWARDING_TIMEOUTS;
     let mut reason = ControllerHeartbeatError::NoLeader;
     let mut forwarder = None;
     for _ in addresses {
@@ -184,14 +200,15 @@ async fn send(
             Ok(response) if response.code == response_code::CONTROLLER_NOT_LEADER => {
                 let header = response.header::<GetMetaDataResponseHeader>();
                 if let Some(leader_id) = header.ok().and_then(|h| h.controller_leader_id) {
-                    forwarder = Some(HeartbeatRelayRoute {
+                    forwarder = Some(HeartbeatForwarder {
                         address: address.clone(),
                         leader_id,
-                        // A single round can also miss a leader that is elected during it, so the
-                        // forwarder is kept only after the second miss. Direct connections are
-                        // preferred, because only then does the leader notice at once when this
-                        // process ends.
-                        expires_at: was_forwarded.then(|| Instant::now() + period),
+                        // A single miss may only mean that the leader was elected during this
+                        // search, so the forwarder is kept only after the second miss. Direct
+                        // connections are preferred, because only then does the leader notice at
+                        // once when this process ends.
+                        expires_at: has_missed_leader_before
+                            .then(|| Instant::now() + forwarding_period),
                     });
                 }
             }
@@ -201,20 +218,23 @@ async fn send(
                 };
             }
             Ok(response) => return read_response(address, response),
+            // With several name servers, the failure of one does not explain why no leader was
+            // found.
             Err(error) if addresses.len() == 1 => reason = error.into(),
             Err(_) => {}
         }
         route.leader_address_index = (route.leader_address_index + 1) % addresses.len();
     }
 
+    // No name server responded as the leader, so try the follower, if one was found.
     route.forwarder = forwarder;
     forward(failover, route, &request)
         .await
         .unwrap_or(Err(reason))
 }
 
-/// Sends a heartbeat through the route's forwarder. Returns `None`, and forgets the forwarder, if
-/// there is none or the leader does not respond through it.
+/// Sends a heartbeat through the route's forwarder. Returns `None` if the route has no forwarder,
+/// or if the leader does not respond through it. In the second case the forwarder is forgotten.
 async fn forward(
     failover: &FailoverService,
     route: &mut ControllerLeaderRoute,

@@ -51,8 +51,11 @@ pub(crate) struct FailoverService {
 }
 
 impl FailoverService {
-    /// Reads the member's files and closes the log for appends. Returns `None` for a broker with a
-    /// fixed role, whose files from controller mode it removes.
+    /// Creates the service from the member's files, and closes the log for appends until the member
+    /// is elected.
+    ///
+    /// Returns `None` for a broker with a fixed role, after removing any files that controller mode
+    /// has left behind.
     pub(crate) fn prepare(broker: &Arc<BrokerState>) -> io::Result<Option<Self>> {
         let node = &broker.node;
         let config = &broker.node.settings.raw_config;
@@ -64,6 +67,8 @@ impl FailoverService {
         let saved_state = files.load(&broker.store)?;
         broker.store.require_gate();
 
+        // These fields are the same in every heartbeat. A saved id of 0 means that the member has
+        // no id yet, so it proposes its configured `brokerId`.
         let identity = ReplicaHeartbeat {
             cluster: config.broker_cluster_name.clone(),
             broker_name: config.broker_name.clone(),
@@ -135,7 +140,8 @@ impl FailoverService {
     /// Ends the leadership of this epoch, unless an electable member lacks part of the written log.
     /// Returns whether the leadership has ended.
     pub(super) fn resign(&self, epoch: u64) -> bool {
-        // Without the lease, nothing that is written after this check is acknowledged.
+        // Give up the lease first, so that nothing that is written after the check below is
+        // acknowledged.
         self.broker.replicas.set_marks(0, None, true);
         let has_resigned = self
             .member()
@@ -147,7 +153,8 @@ impl FailoverService {
         has_resigned
     }
 
-    /// On a slave: applies the confirm offset that the master of this epoch has sent.
+    /// On a slave: applies the confirm offset that the master of this epoch has sent, and takes the
+    /// slave role once the whole visible log is confirmed.
     pub(super) fn master_confirmed(&self, epoch: u64, confirm: u64) {
         let store = &self.broker.store;
         let role = &self.broker.node.role;
@@ -156,7 +163,8 @@ impl FailoverService {
         let mut member = self.member();
         member.master_confirmed(epoch, confirm, store.written_offset());
 
-        // A starting broker exposes its whole log, so it serves only once all of it is confirmed.
+        // A starting broker has its whole log visible, even an unconfirmed end. So it serves as a
+        // slave only once the master has confirmed everything that is visible.
         let is_following = role.role() == ReplicaRole::Slave && role.current().term == epoch;
         if !is_following && store.confirm_offset() <= confirm {
             let id = i64::try_from(member.id()).unwrap_or(i64::MAX);
@@ -205,8 +213,9 @@ impl FailoverService {
 
     /// Marks a slave as untrusted when replication has stopped permanently. Blocks.
     ///
-    /// The master continues without this slave, and the controller may miss that, or forget it if
-    /// it loses its volumes. So the slave must catch up again before it can be elected.
+    /// The master continues without this slave. The controller may not learn that the slave has
+    /// fallen behind, or may forget it if the name servers lose their volumes. So the slave must
+    /// catch up again before it can be elected.
     pub(super) fn distrust_if_slave(&self) {
         if self.member().last_report().activity != ReplicaActivityInEpoch::Following {
             return;
@@ -236,7 +245,8 @@ impl FailoverService {
         }
     }
 
-    /// Re-evaluates the member's assignment and its slaves, and publishes the result.
+    /// Publishes the member's current state: the watermarks if it leads, the master's address if it
+    /// follows, and its assignment. A master also reviews which slaves belong in the in-sync set.
     pub(super) fn refresh(&self) {
         let store = &self.broker.store;
         let now = self.now();
@@ -245,21 +255,24 @@ impl FailoverService {
             (member.assignment(), member.last_report().activity)
         };
 
+        // A master proposes a change of the in-sync set at once. Any other member has no replicated
+        // position and no lease, so it acknowledges nothing.
         let review = |slaves: &mut SyncStateSetTracker| slaves.review(now, || store.hold_confirm());
         let reviewed = match assignment {
             AssignedReplicaRole::Lead(epoch) => self.with_slaves(epoch, review),
             _ => None,
         };
         match reviewed {
-            Some((needs_report, _)) => {
-                if needs_report {
+            Some((has_new_proposal, _)) => {
+                if has_new_proposal {
                     self.report_now();
                 }
             }
             None => self.broker.replicas.set_marks(0, None, true),
         }
 
-        // Without an address, requests for the master are held instead of being forwarded.
+        // Withdraw the address of a lost master. Requests for the master are then held until there
+        // is a new one, instead of being forwarded.
         let is_master_lost = matches!(
             activity,
             ReplicaActivityInEpoch::MasterRefused | ReplicaActivityInEpoch::MasterSilent
@@ -282,8 +295,9 @@ impl FailoverService {
     }
 
     /// Applies `change` to the slave tracker of this epoch's master. Then makes messages visible
-    /// and releases responses as far as the new state allows. Returns `None` if the epoch has
-    /// ended.
+    /// and releases responses as far as the new state allows.
+    ///
+    /// Returns the result of `change` and the new watermarks, or `None` if the epoch has ended.
     pub(super) fn with_slaves<T>(
         &self,
         epoch: u64,
@@ -307,6 +321,8 @@ impl FailoverService {
             (result, marks)
         };
 
+        // The lease lets an asynchronous master acknowledge messages before its slaves have them,
+        // because no other master can be elected until the lease ends.
         let is_leased = marks.has_enough_in_sync_replicas && !is_synchronous(&config);
         let lease = if is_leased {
             marks.master_lease_until
@@ -331,8 +347,8 @@ impl FailoverService {
         Some(confirm.min(self.broker.store.written_offset()))
     }
 
-    /// On a master: whether a member could be elected that lacks acknowledged messages before
-    /// `end`.
+    /// On a master: whether an election could lose acknowledged messages before `end`, because an
+    /// electable member lacks them.
     pub(super) fn could_lose(&self, end: u64) -> bool {
         let config = self.broker.node.config();
         let mut member = self.member();
@@ -352,7 +368,8 @@ impl FailoverService {
     }
 }
 
-/// A random number that JSON parsers with floating-point numbers read exactly.
+/// Returns a random session id. It has 53 bits, so that JSON parsers that use floating-point
+/// numbers read it exactly.
 fn new_session() -> u64 {
     use std::hash::{BuildHasher, RandomState};
     RandomState::new().hash_one(()) >> 11

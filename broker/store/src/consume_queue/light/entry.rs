@@ -1,13 +1,15 @@
 //! The entries of the journal and of the table of light queues. Plain data without I/O.
 //!
-//! | length 2 | kind 1 | order 8 | fields of the kind | name of the queue | length 2 | CRC 4 |
+//! | length 2 | kind 1 | log point 8 | fields of the kind | name of the queue | length 2 | CRC 4 |
 //!
-//! | Kind | Fields |
-//! |---|---|
-//! | 1, 2 (first) | offset 8, size 4, tags code 8, store timestamp 8, links 8 each |
-//! | 3, 4 (twice: new, former) | min 8, max 8, store timestamp 8, since 8, links 8 each (1 or 8) |
-//! | 5 | none |
-//! | 6 | three positions in the journal, 8 each |
+//! | Kind | Payload | Fields |
+//! |---|---|---|
+//! | 1 | a unit | offset 8, size 4, tags code 8, store timestamp 8, links 8 each |
+//! | 2 | the first unit of a queue | as for kind 1 |
+//! | 3 | a head | min 8, max 8, store timestamp 8, min log position 8, 1 or 8 links of 8 each |
+//! | 4 | a new head and the former one | those of kind 3, twice |
+//! | 5 | progress | none |
+//! | 6 | the end of the table | three positions in the journal, 8 each |
 
 use smallvec::SmallVec;
 
@@ -31,8 +33,8 @@ pub(super) fn levels(offset: i64) -> usize {
     LEVELS.min(1 + (offset.wrapping_add(1).trailing_zeros() / LEVEL_BITS) as usize)
 }
 
-/// The link of a unit with the offset `from` that gets closest to the earlier offset `target`
-/// without passing it, and the offset to which it leads.
+/// Chooses the link of the unit at offset `from` that gets closest to the earlier offset `target`
+/// without passing it. Returns the journal position and the offset of the unit that it leads to.
 pub(super) fn best_link(from: i64, links: &[u64], target: i64) -> Option<(u64, i64)> {
     links.iter().enumerate().rev().find_map(|(level, link)| {
         let bits = level as u32 * LEVEL_BITS;
@@ -149,14 +151,15 @@ pub(super) struct SnapshotCoverage {
     /// The table has no entry from this position on. It may have the entries between
     /// [`Self::fully_included_until`] and this position.
     pub(super) partly_included_until: u64,
-    /// The table's minimum offsets are already past all units below this position.
+    /// The table's minimum offsets already exclude all units below this position of the journal.
     pub(super) expiry_applied_until: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum JournalPayload {
     Unit(LightQueueUnit),
-    /// The queue's new state and, in the journal, the former one.
+    /// Replaces a queue's head by the first value. In the journal, the second value is the former
+    /// head, which is needed to undo the entry. In the table it is `None`.
     Head(LightQueueState, Option<LightQueueState>),
     /// Records only how far the log has been dispatched.
     Progress,
@@ -222,11 +225,18 @@ fn encode_links(links: &[u64], out: &mut Vec<u8>) {
 }
 
 impl<'a> JournalEntry<'a> {
+    /// Appends the entry to `out`: its length, kind and point in the log, the fields of its
+    /// payload, the queue's name, and a trailer. The trailer repeats the length, so that the
+    /// journal can be read backwards, and ends with the CRC of all that precedes it.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
+
+        // The kinds are numbered as in the table in the module's documentation.
         let kind = match &self.payload {
-            JournalPayload::Unit(unit) => 1 + u8::from(unit.is_first_in_queue),
-            JournalPayload::Head(_, former) => 3 + u8::from(former.is_some()),
+            JournalPayload::Unit(unit) if unit.is_first_in_queue => 2,
+            JournalPayload::Unit(_) => 1,
+            JournalPayload::Head(_, None) => 3,
+            JournalPayload::Head(_, Some(_)) => 4,
             JournalPayload::Progress => 5,
             JournalPayload::TableEnd(_) => 6,
         };
@@ -259,6 +269,7 @@ impl<'a> JournalEntry<'a> {
         }
 
         out.extend_from_slice(self.queue_name.as_bytes());
+
         let length = ((out.len() - start + TRAILER) as u16).to_be_bytes();
         out[start..start + 2].copy_from_slice(&length);
         out.extend_from_slice(&length);
@@ -266,7 +277,11 @@ impl<'a> JournalEntry<'a> {
         out.extend_from_slice(&crc.to_be_bytes());
     }
 
-    /// The entry at the start of `bytes` and its length; `None` if it is incomplete or damaged.
+    /// Decodes the entry at the start of `bytes`, and returns it with its length. Returns `None` if
+    /// it is incomplete or damaged.
+    ///
+    /// An entry consists of its length, its kind, its point in the log, the fields of the kind, the
+    /// queue's name, the length again and a CRC. The module's documentation lists the kinds.
     pub(super) fn decode(bytes: &'a [u8]) -> Option<(Self, usize)> {
         let length = usize::from(u16::from_be_bytes(*bytes.first_chunk()?));
         let (content, crc) = bytes.get(..length)?.split_last_chunk()?;
@@ -274,6 +289,7 @@ impl<'a> JournalEntry<'a> {
             return None;
         }
 
+        // Skip the two-byte length at each end.
         let mut fields = JournalEntryFieldReader(content.get(2..content.len().checked_sub(2)?)?);
         let [kind] = fields.take()?;
         let log_point = CommitLogPoint(fields.u64()?);
@@ -304,6 +320,7 @@ impl<'a> JournalEntry<'a> {
             _ => return None,
         };
 
+        // The remaining bytes are the queue's name, which units and heads (kinds 1 to 4) must have.
         let is_about_queue = kind <= 4;
         if is_about_queue && fields.0.is_empty() {
             return None;

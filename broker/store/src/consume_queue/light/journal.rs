@@ -54,8 +54,9 @@ impl JournalTail {
 }
 
 impl LightQueueJournal {
-    /// Opens the files up to the first gap. The caller must [cut](Self::cut) the journal at its
-    /// last valid entry. The directory is created with the first file.
+    /// Opens the files up to the first gap, and deletes the files after it. The caller must
+    /// [cut](Self::cut) the journal at its last valid entry. The directory is created with the
+    /// first file.
     pub(super) fn open(dir: PathBuf, file_size: u64, disk: Arc<dyn Disk>) -> io::Result<Self> {
         let mut files = BTreeMap::new();
         let mut previous_end = None;
@@ -224,6 +225,8 @@ impl LightQueueJournal {
     pub(super) fn sync(&self) -> Result<(), StoreError> {
         let mut watermarks = self.watermarks.lock();
         let files = self.files_by_start_position.read().clone();
+
+        // Go back from the newest file, until the remaining files are all synced already.
         let mut end = watermarks.written_position;
         for (base, file) in files.iter().rev() {
             if end <= watermarks.synced_position {
@@ -241,6 +244,7 @@ impl LightQueueJournal {
     pub(super) fn cut(&self, position: u64) -> Result<(), StoreError> {
         let mut watermarks = self.watermarks.lock();
 
+        // Delete the files that start past `position`, newest first, so that a crash leaves no gap.
         let removed_files = self
             .files_by_start_position
             .write()
@@ -250,7 +254,8 @@ impl LightQueueJournal {
             retry_on_shortage(|| self.sync_directory()).map_err(self.sync_error())?;
         }
 
-        // A write that failed may have left bytes past `written_position`.
+        // Shorten the last remaining file. Check its real length, because a failed write may have
+        // left bytes past `written_position`.
         watermarks.written_position = watermarks.written_position.min(position);
         watermarks.synced_position = watermarks.synced_position.min(position);
         let last_file = self.files_by_start_position.read().clone().pop_last();
@@ -262,6 +267,7 @@ impl LightQueueJournal {
             }
         }
 
+        // Finally, drop the removed entries from memory.
         let mut tail = self.tail.lock();
         tail.start_position = tail.start_position.min(position);
         let kept_len = (position - tail.start_position) as usize;

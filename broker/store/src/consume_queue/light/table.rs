@@ -22,9 +22,9 @@ use crate::fs::disk::{read_full_at, write_all_at};
 
 const TABLE: &str = "table";
 const NEW_TABLE: &str = "table.tmp";
-/// The table is saved when the journal has grown by this much, and by [`BYTES_PER_QUEUE`] for each
-/// queue. So startup reads less of the journal than of a large table, and saving takes a fixed
-/// share of the work.
+/// The table is saved when the journal has grown by this much or by [`BYTES_PER_QUEUE`] for each
+/// queue, whichever is more. This limits how much of the journal startup must replay, while saving
+/// a large table stays a fixed share of the work.
 const MIN_JOURNAL_BYTES: u64 = 32 << 20;
 const BYTES_PER_QUEUE: u64 = 64;
 
@@ -33,7 +33,7 @@ pub(super) struct SnapshotProgress {
     saved_journal_positions: SnapshotCoverage,
     /// Where the journal ended at the last attempt to save.
     journal_end_at_last_attempt: u64,
-    /// The queues' minimum offsets are already past all units below this position of the journal.
+    /// The queues' minimum offsets already exclude all units below this position of the journal.
     expired_until_journal_position: u64,
 }
 
@@ -56,6 +56,8 @@ impl LightQueueIndex {
         let Some(coverage) = coverage else {
             return self.reset_for_rebuild();
         };
+
+        // The journal must still have all entries that the table does not treat as expired.
         if self.journal.start() > coverage.expiry_applied_until || self.journal.is_lost() {
             return self.reset_for_rebuild();
         }
@@ -64,7 +66,8 @@ impl LightQueueIndex {
             heads.apply(position, entry);
             true
         })?;
-        // The journal must reach every entry that the table may contain.
+        // The table may contain entries up to `partly_included_until`. If the valid journal ends
+        // earlier, some heads may point to entries that are lost.
         if !(coverage.partly_included_until..=self.journal.end()).contains(&valid_end) {
             return self.reset_for_rebuild();
         }
@@ -92,7 +95,7 @@ impl LightQueueIndex {
             payload: JournalPayload::Progress,
         });
         match self.journal.write() {
-            // An empty file serves the same purpose.
+            // A journal file that stayed empty also shows that the store has light queues.
             Err(error) if error.is_disk_full() && self.journal.has_files() => Ok(()),
             result => result,
         }
@@ -120,7 +123,7 @@ impl LightQueueIndex {
 
     /// Saves the table if the journal has grown enough.
     pub(crate) fn save_if_due(&self) -> Result<(), StoreError> {
-        // Retention may hold the lock for seconds.
+        // Skip this attempt instead of waiting, because retention may hold the lock for seconds.
         let Some(mut progress) = self.snapshot_progress.try_lock() else {
             return Ok(());
         };
@@ -131,16 +134,20 @@ impl LightQueueIndex {
         self.save(&mut progress, None)
     }
 
-    /// Saves the table. If the caller is about to truncate the journal, `cut` is the journal's new
-    /// end.
+    /// Writes the heads of all queues to a new file, which then replaces the saved table.
+    ///
+    /// Messages keep arriving meanwhile. So the table contains all entries up to the journal's end
+    /// before the heads are written, and perhaps some up to its end afterwards. The table's last
+    /// entry records both positions. If the caller is about to truncate the journal, `cut` is the
+    /// journal's new end, and is used for both.
     fn save(&self, progress: &mut SnapshotProgress, cut: Option<u64>) -> Result<(), StoreError> {
         let journal = &self.journal;
-        let end = || {
+        let current_ends = || {
             let heads = self.queue_states.lock();
             (heads.dispatched_until, cut.unwrap_or_else(|| journal.end()))
         };
-        let (log_point, complete_until) = end();
-        progress.journal_end_at_last_attempt = complete_until;
+        let (log_point, journal_end_before) = current_ends();
+        progress.journal_end_at_last_attempt = journal_end_before;
 
         let path = journal.dir.join(NEW_TABLE);
         let write = || -> Result<SnapshotCoverage, StoreError> {
@@ -148,9 +155,10 @@ impl LightQueueIndex {
             let file = File::create(&path).map_err(journal.error("create"))?;
             let heads_len = self.write_heads(&file)?;
 
+            let (_, journal_end_after) = current_ends();
             let coverage = SnapshotCoverage {
-                fully_included_until: complete_until,
-                partly_included_until: end().1,
+                fully_included_until: journal_end_before,
+                partly_included_until: journal_end_after,
                 expiry_applied_until: progress.expired_until_journal_position,
             };
             let last_entry = JournalEntry {
@@ -215,12 +223,15 @@ impl LightQueueIndex {
             })
     }
 
-    /// Raises the minimum offsets after log files were deleted, and deletes the journal files that
-    /// contain only expired units. The work depends only on the number of deleted messages.
+    /// Raises the minimum offsets after log files were deleted, so that the log now starts at
+    /// `log_min`. Also deletes the journal files that contain only expired units. The work depends
+    /// only on the number of deleted messages.
     pub(crate) fn expire(&self, log_min: u64) -> Result<(), StoreError> {
         let mut progress = self.snapshot_progress.lock();
         let journal_end = self.journal.end();
 
+        // The journal is in the order of the log. Continue where the last call stopped, and move
+        // each queue's minimum past its units, up to the first entry whose record still exists.
         let mut has_reached_live_entry = false;
         let expired_until =
             self.scan_journal(progress.expired_until_journal_position, |_, entry| {
@@ -231,6 +242,7 @@ impl LightQueueIndex {
                 }
                 if let JournalPayload::Unit(unit) = &entry.payload {
                     self.queue_states.lock().update(entry.queue_name, |head| {
+                        // Ignore a unit from before the queue was last removed or restarted.
                         if head.min_phy_offset <= position {
                             head.min_offset = head
                                 .min_offset
@@ -249,7 +261,8 @@ impl LightQueueIndex {
             self.journal.remove_below(expired_until)?;
         }
 
-        // The only other reason for the scan to stop early is an entry that cannot be decoded.
+        // If the scan stopped before both a live entry and the journal's end, it found an entry
+        // that cannot be decoded.
         if !has_reached_live_entry && expired_until < journal_end {
             return Err(self.damaged(expired_until));
         }
@@ -263,34 +276,40 @@ impl LightQueueIndex {
         ))
     }
 
-    /// Undoes the effects of the records from `position` on. Nothing may be appended or pushed
-    /// meanwhile.
+    /// Undoes the effects of the records from `position` on, and removes their entries from the
+    /// journal. `log_min` is the start of the log. Nothing may be appended or pushed meanwhile.
     pub(crate) fn truncate_to(&self, position: u64, log_min: u64) -> Result<(), StoreError> {
         let mut progress = self.snapshot_progress.lock();
         let log_point = CommitLogPoint::before(position);
         if self.queue_states.lock().dispatched_until > log_point {
+            // Undo the entries from the newest backwards. `end` becomes the journal's new end.
             let mut end = self.journal.end();
             while let Some(start) = self.undo_last(end, log_point, log_min)? {
                 end = start;
             }
             self.queue_states.lock().dispatched_until = log_point;
 
-            // If the saved table may contain entries that were undone, replace it before the
-            // journal is truncated.
             progress.expired_until_journal_position =
                 progress.expired_until_journal_position.min(end);
             progress.journal_end_at_last_attempt = progress.journal_end_at_last_attempt.min(end);
+
+            // If the saved table may contain entries that were undone, replace it before the
+            // journal is truncated.
             if end < progress.saved_journal_positions.partly_included_until {
                 match retry_on_shortage(|| self.save(&mut progress, Some(end))) {
-                    // Without a table, the next startup may have to rebuild the index.
+                    // There is no space for a new table, and the old one is wrong, so delete it.
+                    // The next startup may then have to rebuild the index.
                     Err(error) if error.is_disk_full() => self.remove_table(&mut progress)?,
                     other => other?,
                 }
             }
 
             self.journal.cut(end)?;
+
+            // Record how far the index now covers the log. Otherwise the journal's last entry may
+            // be older than the start of the log, as if entries were lost. On a full disk, the new
+            // entry stays in memory until a later write.
             self.append_progress(log_point);
-            // Without this entry, the journal may seem to end before the start of the log.
             match retry_on_shortage(|| self.journal.write()) {
                 Err(error) if error.is_disk_full() => {}
                 result => result.and_then(|()| self.journal.sync())?,
@@ -309,8 +328,9 @@ impl LightQueueIndex {
         synced.map_err(self.journal.sync_error())
     }
 
-    /// Undoes the journal entry that ends at `end`, and returns its start. Returns `None` if there
-    /// is no such entry, or its point in the log is not past `kept_until`.
+    /// Undoes the journal entry that ends at `end`, and returns its start. Returns `None` if the
+    /// journal has no entry left, or if the entry must stay because its point in the log is at or
+    /// before `kept_until`. `log_min` is the start of the log.
     fn undo_last(
         &self,
         end: u64,
@@ -321,7 +341,7 @@ impl LightQueueIndex {
             return Ok(None);
         }
 
-        // The trailer of an entry has its length, which leads to its start.
+        // An entry's trailer begins with the entry's length, which gives the entry's start.
         let mut buffer = [0; MAX_ENTRY];
         let trailer = end.saturating_sub(TRAILER as u64);
         self.journal
@@ -412,7 +432,8 @@ impl LightQueueIndex {
         let mut heads = self.queue_states.lock();
         let former = std::mem::take(&mut *heads);
 
-        // Pull requests that are waiting for messages keep their handles.
+        // Pull requests that are waiting for messages still hold their handles, so move the handles
+        // to the new table. The empty update resets their offsets.
         for handle in former
             .handles_oldest_first
             .into_iter()

@@ -31,10 +31,12 @@ pub(super) enum GroupSendState {
 }
 
 /// Whether the spec lets this group accept messages, once it runs and has its topics.
-pub(in crate::plan) fn may_take_messages(cluster: &ValidatedClusterSpec, group: i32) -> bool {
+pub(in crate::plan) fn may_accept_messages(cluster: &ValidatedClusterSpec, group: i32) -> bool {
     let broker = &cluster.broker;
 
-    // While failover is being turned off, the first broker becomes the master even if it is fenced.
+    // The group needs an unfenced broker among those that can become its master: any broker if the
+    // master is elected, and otherwise the first one. While failover is being turned off, the first
+    // broker becomes the master even if it is fenced, so it is the only candidate then.
     let keeps_elections = cluster.mode == ClusterMode::DLedger || cluster.failover.is_wanted();
     let candidate_count = if cluster.elects_master(group) && keeps_elections {
         broker.replicas_per_group
@@ -53,7 +55,7 @@ pub(in crate::plan) fn may_take_messages(cluster: &ValidatedClusterSpec, group: 
 impl SafetyGate<'_> {
     /// Returns the number and the send state of each group.
     fn send_states(&self) -> impl Iterator<Item = (i32, GroupSendState)> {
-        let states = self.sends.get_or_init(|| {
+        let states = self.send_states.get_or_init(|| {
             self.groups()
                 .iter()
                 .map(|group| self.send_state(group))
@@ -71,9 +73,9 @@ impl SafetyGate<'_> {
             .iter()
             .filter_map(|b| self.observed.pod(&b.pod));
 
-        if is_leaving || !may_take_messages(self.cluster, group.group) {
+        if is_leaving || !may_accept_messages(self.cluster, group.group) {
             GroupSendState::Closed
-        } else if group.takes_messages(self.observed) {
+        } else if group.accepts_messages(self.observed) {
             GroupSendState::Writable
         } else if pods.any(|pod| pod.ignored) {
             GroupSendState::Ignored
@@ -96,7 +98,7 @@ impl SafetyGate<'_> {
     }
 
     /// The groups other than `group` that currently accept messages for `topic`.
-    fn others_with(&self, topic: &str, group: i32) -> impl Iterator<Item = i32> {
+    fn other_groups_serving(&self, topic: &str, group: i32) -> impl Iterator<Item = i32> {
         self.groups_in(GroupSendState::Writable)
             .filter(move |other| {
                 let inventory = self.inventories().get(other);
@@ -122,16 +124,19 @@ impl SafetyGate<'_> {
             .filter(|other| *other != group)
             .min_by_key(|other| !self.cluster.broker.desired_groups.contains(other))?;
 
+        // `group` needs no replacement if another group is writable, and each of its topics is
+        // writable elsewhere. If its topics are unknown, assume that it needs one.
         let is_replaced = self.writable_topics(group).is_some_and(|mut topics| {
             self.groups_in(GroupSendState::Writable)
                 .any(|other| other != group)
-                && topics.all(|topic| self.others_with(topic, group).next().is_some())
+                && topics.all(|topic| self.other_groups_serving(topic, group).next().is_some())
         });
         (!is_replaced).then_some(candidate)
     }
 
     /// Checks that a restart does not take away the last writable queues of a topic while another
-    /// group is about to provide some.
+    /// group is about to provide some. If no group is about to, waiting would not help, so the
+    /// restart is allowed.
     pub(super) fn restart_keeps_queues(
         &self,
         desired: &DesiredPod,
@@ -141,16 +146,19 @@ impl SafetyGate<'_> {
             return Ok(());
         };
 
+        // The restart is harmless unless it interrupts the group's producers, as that of a master
+        // with a fixed role does.
         let is_fixed_master =
             !self.cluster.elects_master(desired.group) && group.master.as_ref() == Some(&pod.name);
-        // A synchronous master rejects messages while its slave is down.
+        // So does the restart of an in-sync broker in synchronous mode, because the master rejects
+        // messages while its slave is down.
         let is_synchronous_replica = self.cluster.mode == ClusterMode::MasterSlaveSync
             && pod.ready
             && group
                 .broker(desired.ordinal)
                 .is_some_and(|b| b.in_sync == Some(true));
         let interrupts_producers =
-            (is_fixed_master || is_synchronous_replica) && group.takes_messages(self.observed);
+            (is_fixed_master || is_synchronous_replica) && group.accepts_messages(self.observed);
         if !interrupts_producers && !self.is_registering(pod) {
             return Ok(());
         }
@@ -177,7 +185,7 @@ impl SafetyGate<'_> {
             .iter()
             .filter(|pod| names::group_of(&pod.name).is_none());
         let is_recent = |since| self.observed.now.duration_since(since) < REGISTRATION_PERIOD;
-        let takes_messages = |server: &ObservedServerStatus| {
+        let accepts_messages = |server: &ObservedServerStatus| {
             matches!(server.replication, ReplicationStatus::Master { .. })
                 && allows_writes(server.values.get(PERMISSION))
         };
@@ -187,7 +195,7 @@ impl SafetyGate<'_> {
                 .chain([pod])
                 .filter_map(|pod| pod.ready_changed)
                 .any(is_recent)
-            && pod.server.as_ref().is_some_and(takes_messages)
+            && pod.server.as_ref().is_some_and(accepts_messages)
     }
 
     /// Checks that a restart does not stop the slave from which consumers read. With fixed roles, a
@@ -207,6 +215,8 @@ impl SafetyGate<'_> {
             && self.group(desired.group).is_some_and(has_no_master)
             && pod.server.as_ref().is_some_and(|server| server.registered);
 
+        // If the user ignores the master, it is not expected back, so the slave does not wait for
+        // it.
         if !serves_consumers || self.observed.pod(&master).is_some_and(|pod| pod.ignored) {
             return Ok(());
         }
@@ -218,6 +228,9 @@ impl SafetyGate<'_> {
 
     /// Checks that a broker may stop accepting messages without interrupting producers
     /// unnecessarily. `restarts` are the restarts of the same plan.
+    ///
+    /// Only a master ever has to wait: for its handover, for another group that is about to accept
+    /// messages, or for a restart in another group.
     pub(super) fn fence_keeps_queues(
         &self,
         pod: &str,
@@ -225,23 +238,25 @@ impl SafetyGate<'_> {
     ) -> Result<(), StepBlocker> {
         let group = names::group_of(pod).and_then(|group| self.group(group));
         // While no name server responds, no broker is ready and the group seems to have no master.
-        // Clients keep their routes, though, so the broker's own role counts too.
-        let is_serving = |group: &&ObservedBrokerGroup| {
+        // Clients keep their routes, though, so a broker that itself reports the master role is
+        // treated as the master too.
+        let is_its_master = |group: &&ObservedBrokerGroup| {
             let has_master_role = group.brokers.iter().any(|b| {
                 b.pod == pod && b.role == Some(BrokerStatusRole::Master) && b.in_sync == Some(true)
             });
             has_master_role || group.master.as_deref() == Some(pod)
         };
-        let Some(group) = group.filter(is_serving) else {
+        let Some(group) = group.filter(is_its_master) else {
             return Ok(());
         };
 
+        // A fenced master hands over if its group can hold an election and has a successor.
         let has_controller = group
             .failover
             .as_ref()
             .is_some_and(|failover| failover.has_controller);
         let can_elect =
-            group.elected.is_some() || (self.cluster.failover.is_wanted() && has_controller);
+            group.raft.is_some() || (self.cluster.failover.is_wanted() && has_controller);
         let hands_over = can_elect
             && self.cluster.broker.fenced.contains(pod)
             && failover::successor(self.cluster, self.observed, group).is_some();
@@ -249,6 +264,7 @@ impl SafetyGate<'_> {
             names::group_of(&restart.pod).is_some_and(|other| other != group.group)
         });
 
+        // Find what the broker has to wait for. `condition` completes the message below.
         let condition = if hands_over {
             "it has handed over".to_owned()
         } else if let Some(other) = self.awaited_group(group.group) {
@@ -262,12 +278,15 @@ impl SafetyGate<'_> {
         StepRisk::LastWritableQueue.waits(format!("{pod} stops taking messages when {condition}"))
     }
 
-    /// Checks that a group can be closed without taking away the last writable queues of a topic.
+    /// Checks that a group can be closed without taking away the last writable queues of a topic,
+    /// for the clients of any listener. Its master must also be registered, so that its ordered
+    /// topics are known.
     pub(super) fn close_keeps_queues(&self, group: i32) -> Result<(), StepBlocker> {
         let staying_groups = &self.cluster.broker.desired_groups;
 
-        // While a master copies its log back from a slave, it does not know its ordered topics. It
-        // registers only when the copy is complete.
+        // While a master copies its log back from a slave, it does not know its ordered topics, so
+        // the check of their keys would miss them. Wait until it registers, which it does only when
+        // the copy is complete.
         let master = self
             .inventories()
             .get(&group)
@@ -278,12 +297,14 @@ impl SafetyGate<'_> {
             return StepRisk::KeyOrder.waits(format!("{} is not registered", master.name));
         }
 
-        if !may_take_messages(self.cluster, group) {
+        // A group that is fenced already has no writable queues to lose.
+        if !may_accept_messages(self.cluster, group) {
             return Ok(());
         }
+
         if !staying_groups
             .iter()
-            .any(|other| may_take_messages(self.cluster, *other))
+            .any(|other| may_accept_messages(self.cluster, *other))
         {
             return StepRisk::LastWritableQueue.refuses(
                 "all remaining groups are fenced, so no writable queue would be left".to_owned(),
@@ -291,8 +312,9 @@ impl SafetyGate<'_> {
             );
         }
 
-        // Unlike a restart, closing takes the queues away permanently, so it also waits for ignored
-        // groups.
+        // Wait for a remaining group that is needed to replace the queues, but accepts no messages
+        // yet. Unlike a restart, closing takes the queues away permanently, so it also waits for
+        // ignored groups.
         let states = [GroupSendState::Pending, GroupSendState::Ignored].into_iter();
         let mut needed_groups = states.filter_map(|state| self.needed_group(group, state));
         match needed_groups.find(|other| staying_groups.contains(other)) {
@@ -329,7 +351,11 @@ impl SafetyGate<'_> {
     /// `interrupted` groups.
     ///
     /// Topics that only one group has are exempt, because any order of restarts interrupts them.
-    pub(super) fn keeps_shared(&self, group: i32, interrupted: &[i32]) -> Result<(), StepBlocker> {
+    pub(super) fn keeps_shared_topics(
+        &self,
+        group: i32,
+        interrupted: &[i32],
+    ) -> Result<(), StepBlocker> {
         if interrupted.is_empty() {
             return Ok(());
         }
@@ -340,8 +366,10 @@ impl SafetyGate<'_> {
             return StepRisk::LastWritableQueue.waits(self.no_answer(*silent_group));
         }
 
+        // Look for a topic that other groups have too, but only groups that are interrupted
+        // already.
         let has_last_queues = |topic: &&String| {
-            let mut others = self.others_with(topic, group).peekable();
+            let mut others = self.other_groups_serving(topic, group).peekable();
             others.peek().is_some() && others.all(|other| interrupted.contains(&other))
         };
         let mut topics = self.writable_topics(group).into_iter().flatten();
@@ -371,19 +399,23 @@ impl SafetyGate<'_> {
 
         let name = &group.name;
         let id = names::member_id(desired.ordinal);
-        let why = match (&group.elected, &group.failover) {
-            (Some(elected), _) => {
-                let (remaining, quorum) = elected.quorum_without(&id);
-                (elected.active.contains(&id) && remaining < quorum).then(|| {
+
+        // `why` is the reason to wait, or `None` if the broker may stop.
+        let why = match (&group.raft, &group.failover) {
+            // A dledger group with a leader.
+            (Some(raft), _) => {
+                let (remaining, quorum) = raft.quorum_without(&id);
+                (raft.active.contains(&id) && remaining < quorum).then(|| {
                     format!(
                         "{remaining} of the {} members of {name} would be up and caught up without it, and {quorum} are needed",
-                        elected.voters.len()
+                        raft.voters.len()
                     )
                 })
             }
-            (None, Some(failover)) => (pod.ready && !failover.has_controller).then(|| {
-                format!("{name} has no master that reaches a majority of the name servers")
-            }),
+            // A group with failover.
+            (None, Some(failover)) => (pod.ready && !failover.has_controller)
+                .then(|| format!("{name} has no master that reaches a majority of the name servers")),
+            // A dledger group without a leader, or a group with fixed roles, which needs no quorum.
             (None, None) => (pod.ready && self.cluster.mode == ClusterMode::DLedger).then(|| {
                 let member_count = group.brokers.len();
                 format!(
@@ -415,7 +447,7 @@ impl SafetyGate<'_> {
             .filter_map(|ordinal| observed.pod(&names::name_server_pod(&cluster.name, ordinal)))
             .filter(|pod| !pod.ignored && outdated.iter().all(|old| old.pod != pod.name))
             // A name server that requires authentication cannot join those that do not use it yet.
-            .filter(|pod| pod.signs.is_some() == joined_pod.signs.is_some())
+            .filter(|pod| pod.password_rotation.is_some() == joined_pod.password_rotation.is_some())
             .find(|pod| pod.server.as_ref().is_none_or(|s| s.controller.is_none()));
         unjoined_pod.map_or(Ok(()), |pod| {
             StepRisk::Quorum.waits(format!("{} has not joined the controller yet", pod.name))
@@ -427,16 +459,16 @@ impl SafetyGate<'_> {
 /// member `id` is removed.
 pub(super) fn can_spare_member(group: &ObservedBrokerGroup, id: &str) -> Result<(), StepBlocker> {
     let name = &group.name;
-    let Some(elected) = &group.elected else {
+    let Some(raft) = &group.raft else {
         return StepRisk::Quorum.waits(format!("{name} has no leader"));
     };
 
-    let (remaining, quorum) = elected.quorum_after_removal(id);
+    let (remaining, quorum) = raft.quorum_after_removal(id);
     if remaining >= quorum {
         return Ok(());
     }
     StepRisk::Quorum.waits(format!(
         "{id} of {name} is not removed: {remaining} of the {} other members are up and caught up, and {quorum} are needed",
-        elected.voters.iter().filter(|voter| *voter != id).count()
+        raft.voters.iter().filter(|voter| *voter != id).count()
     ))
 }

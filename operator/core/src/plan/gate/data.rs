@@ -24,7 +24,7 @@ fn claim_deletion_message(pod: &str) -> String {
 /// Checks that the brokers with these ordinals have caught up. The reason in the error is a
 /// condition, as in [`SafetyGate::can_spare_slave`].
 fn have_caught_up(group: &ObservedBrokerGroup, ordinals: &[i32]) -> Result<(), StepBlocker> {
-    match group.first_behind(ordinals) {
+    match group.first_lagging_pod(ordinals) {
         Some(lagging_pod) => StepRisk::LastCopy.waits(format!("{lagging_pod} has caught up")),
         None => Ok(()),
     }
@@ -33,6 +33,9 @@ fn have_caught_up(group: &ObservedBrokerGroup, ordinals: &[i32]) -> Result<(), S
 impl SafetyGate<'_> {
     /// Checks that a group is drained: none of its brokers accepts messages, no message has arrived
     /// for a while, and all messages have been consumed.
+    ///
+    /// The master counts the unread messages. Its count is trusted only if no slave has messages
+    /// that it lacks, and if it knows all consumer groups that read its topics.
     pub(super) fn is_drained(&self, group: i32) -> Result<(), StepBlocker> {
         let is_open = |pod: &&ObservedPod| {
             let accepts_messages = pod.server.as_ref().is_some_and(|server| {
@@ -52,7 +55,7 @@ impl SafetyGate<'_> {
                 "{slave} is not in sync, and may have messages that its master lacks"
             ));
         }
-        if !readers::uncounted(self.cluster, self.inventories(), group).is_empty() {
+        if !readers::missing_readers_of_group(self.cluster, self.inventories(), group).is_empty() {
             return StepRisk::LastCopy.waits(format!(
                 "{} does not know all consumer groups that read its topics yet",
                 self.name(group)
@@ -136,13 +139,17 @@ impl SafetyGate<'_> {
         Ok(())
     }
 
-    /// Implements [`Self::can_spare_slave`] for a group with fixed roles.
+    /// Implements [`Self::can_spare_slave`] for a group with fixed roles: the master must be ready
+    /// and have its new settings, and no message may exist only on a slave that is removed.
     fn can_spare_fixed_slave(&self, group: &ObservedBrokerGroup) -> Result<(), StepBlocker> {
         let cluster = self.cluster;
         let observed = self.observed;
         let set = names::broker_group(&cluster.name, group.group);
         let master = names::broker_pod(&cluster.name, group.group, 0);
 
+        // The master must run, and Kubernetes must have processed the last change of its
+        // StatefulSet. Without the target revision, it is unknown whether the master has its new
+        // settings.
         let master_pod = observed.pod(&master).filter(|pod| !pod.terminating);
         let Some((master_pod, revision)) =
             master_pod.zip(target_revision(observed.stateful_set(&set)))
@@ -191,8 +198,8 @@ impl SafetyGate<'_> {
         Ok(())
     }
 
-    /// Describes what is lost with the volume of a stranded pod. Returns `None` if a master has
-    /// every message, or if the pod is a name server.
+    /// Describes what is lost if the volume of a stranded pod is deleted. Returns `None` if the
+    /// group has a ready master, which has every message, or if the pod is a name server.
     pub(in crate::plan) fn loss_with_volume(&self, desired: &DesiredPod) -> Option<String> {
         if desired.component != ClusterComponent::Broker {
             return None;
@@ -265,7 +272,8 @@ impl SafetyGate<'_> {
         }
     }
 
-    /// Checks that the group loses neither a message nor its majority with the volume of this pod.
+    /// Checks that the group loses neither a message nor its majority if the volume of this pod is
+    /// deleted.
     pub(super) fn can_spare_volume(
         &self,
         desired: &DesiredPod,
@@ -291,6 +299,7 @@ impl SafetyGate<'_> {
         let observed = self.observed;
         let set = &desired.stateful_set;
 
+        // Otherwise the new volume would be created with the old class again.
         let templates = observed
             .stateful_set(set)
             .and_then(|set| set.spec.as_ref()?.volume_claim_templates.as_deref());
@@ -300,6 +309,7 @@ impl SafetyGate<'_> {
                 .waits(format!("{set} does not have its new claim template yet"));
         }
 
+        // A claim that has never had a volume holds no messages.
         if observed.has_unbound_claim(&pod.name) {
             return Ok(());
         }
@@ -313,7 +323,8 @@ impl SafetyGate<'_> {
     }
 
     /// Checks that all other brokers of the group are healthy and have every message, on volumes
-    /// that are not being deleted.
+    /// that are not being deleted. Unhealthy pods outside the group can delay the step too; see
+    /// [`Self::need_not_wait_for`].
     ///
     /// If `hands_over` is true, the pod may be the master, because another broker takes its role
     /// first.
@@ -366,7 +377,7 @@ impl SafetyGate<'_> {
             format!(
                 "it is the master of {name}, and all brokers that could take over are fenced: take a broker out of spec.broker.fenced"
             )
-        } else if group.elected.is_some() {
+        } else if group.raft.is_some() {
             format!(
                 "it is the leader of {name}; `kubectl rocket drain {pod}` hands the leadership over"
             )
@@ -389,7 +400,7 @@ impl SafetyGate<'_> {
         if let Err(unhealthy) = check_healthy(self.observed, broker, Some(group)) {
             return risk.waits(unhealthy.why);
         }
-        if let Some(lagging_pod) = group.first_behind(&[broker.ordinal]) {
+        if let Some(lagging_pod) = group.first_lagging_pod(&[broker.ordinal]) {
             return risk.waits(format!("{lagging_pod} has not caught up"));
         }
         if self.observed.claim_holder(&broker.pod).is_some() {
@@ -416,9 +427,10 @@ impl SafetyGate<'_> {
             return Ok(());
         }
 
-        // Brokers that are not ready need not wait for each other, for example after a disk with
-        // several volumes was lost.
-        if !pod.ready && unhealthy.availability != PodAvailability::Away {
+        // A broker that is not ready waits only for pods that are missing or stopping. Otherwise
+        // broken brokers would wait for each other forever, for example after a disk with several
+        // volumes was lost.
+        if !pod.ready && unhealthy.availability != PodAvailability::Absent {
             return Ok(());
         }
         StepRisk::LastCopy.waits(unhealthy.why)

@@ -11,6 +11,9 @@ impl SafetyGate<'_> {
     pub(super) fn can_replace_source(&self, group: i32) -> Result<(), StepBlocker> {
         let first_broker = |group| names::broker_pod(&self.cluster.name, group, 0);
         let mut stages = self.cluster.broker.migration.iter().flat_map(|m| &m.stages);
+
+        // Another group is busy from the start of its takeover until its first broker runs as
+        // master.
         let busy_group = stages.find(|(other, stage)| match stage {
             MigrationStage::Created | MigrationStage::Following => false,
             MigrationStage::Closing { .. } => **other != group,
@@ -21,6 +24,8 @@ impl SafetyGate<'_> {
             return StepRisk::LastWritableQueue.waits(why);
         }
 
+        // The first broker must be able to take over soon: its copy is complete, and has almost
+        // caught up.
         let can_follow = self.observed.source(group).and_then(|source| {
             self.observed.keeps_log_start(group, source)?;
             self.observed.follows(&first_broker(group), source)
@@ -42,6 +47,7 @@ impl SafetyGate<'_> {
                 ));
             }
 
+            // The log is complete. The topics and consumer offsets must match too.
             match &source.metadata {
                 // The metadata was compared before the source retired, and is no longer copied from
                 // it.

@@ -28,7 +28,7 @@ fn changed(before: Value, after: Value) -> (ValidatedClusterSpec, ObservedCluste
 
 fn fail_last_broker(observed: &mut ObservedCluster, trouble: &str) {
     let pod = observed.pods.last_mut().unwrap();
-    (pod.ready, pod.server, pod.trouble) = (false, None, Some(trouble.to_owned()));
+    (pod.ready, pod.server, pod.failure_reason) = (false, None, Some(trouble.to_owned()));
 }
 
 fn reasons(plan: &ReconcilePlan) -> Vec<RefusalReason> {

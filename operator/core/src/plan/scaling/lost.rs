@@ -26,7 +26,8 @@ pub(in crate::plan) enum LostBrokerGroupEntry {
 }
 
 /// The pods that are the master of a group, or may be. A ready pod may serve clients although it
-/// does not respond to the operator.
+/// does not respond to the operator. A pod that has reported an inventory is a master, because only
+/// masters report one.
 fn possible_masters(observed: &ObservedCluster, group: i32) -> impl Iterator<Item = &ObservedPod> {
     observed
         .pods

@@ -17,15 +17,19 @@ impl BrokerMetadataInventory {
     }
 }
 
-/// Returns the copies that give the master `to` the readers of its topics that only other masters
-/// know, except for `ignored_groups`. `inventory` is the inventory of that master. Each reader
-/// comes from the first master that has it.
+/// Plans the copies that tell the master `to` about consumer groups that read its topics but have
+/// offsets only on other masters. Each such reader is copied from the first of the `others` that
+/// knows it.
+///
+/// `inventory` is the inventory of `to`. The `ignored_groups` are never copied.
 pub(super) fn missing_readers<'a>(
     to: &str,
     inventory: &BrokerMetadataInventory,
     others: impl Iterator<Item = (&'a String, &'a BrokerMetadataInventory)>,
     ignored_groups: &[String],
 ) -> Vec<PlannedMetadataCopy> {
+    // The (topic, consumer group) pairs that `to` already knows. Each pair that is planned below is
+    // added, so that it is not copied from a second master.
     let mut known_pairs = BTreeSet::new();
     for topic in inventory.readers.keys() {
         known_pairs.extend(inventory.readers_of(topic).map(|group| (topic, group)));
@@ -39,20 +43,25 @@ pub(super) fn missing_readers<'a>(
             ..PlannedMetadataCopy::default()
         };
         for (topic, summary) in &inventory.topics {
-            // The offsets of a static topic belong to its logical queues, which never come or go.
+            // Skip a topic that has no queues on `to`. Skip a static topic too: its offsets belong
+            // to its logical queues, which never come or go.
             if summary.lacks_queues || summary.logical_queues.is_some() {
                 continue;
             }
+
             for group in other.readers_of(topic) {
                 if !ignored_groups.contains(group) && known_pairs.insert((topic, group)) {
                     let groups = copy.readers.entry(topic.clone()).or_default();
                     groups.insert(group.clone());
+
+                    // If `to` lacks the consumer group itself, copy the group as well.
                     if !inventory.consumer_groups.contains(group) {
                         copy.consumer_groups.insert(group.clone());
                     }
                 }
             }
         }
+
         if !copy.readers.is_empty() {
             copies.push(copy);
         }
@@ -60,8 +69,9 @@ pub(super) fn missing_readers<'a>(
     copies
 }
 
-/// The copies that a leaving group needs before its count of unread messages is complete.
-pub(in crate::plan) fn uncounted(
+/// Plans the copies that tell a leaving group about all its readers. Until they are made, the
+/// group's count of unread messages is incomplete.
+pub(in crate::plan) fn missing_readers_of_group(
     cluster: &ValidatedClusterSpec,
     masters: &MasterInventories,
     group: i32,

@@ -79,7 +79,7 @@ fn a_group_whose_first_broker_is_fenced_takes_no_messages_while_failover_is_bein
     leaving
         .failover
         .set_stage(0, FailoverStage::On(DataDurability::Required));
-    assert!(!may_take_messages(&leaving, 0));
+    assert!(!may_accept_messages(&leaving, 0));
 }
 
 /// Formats each topic copy of the plan as `from→to: topics`.
@@ -181,7 +181,10 @@ fn a_broker_is_fenced_or_restarted_only_after_another_has_opened() {
     }
     seen.pods.last_mut().unwrap().revision = None;
     let waits = plan(&swapped, &seen);
-    assert_eq!((&waits.configure[..], waits.restarts()), (&[][..], &[][..]));
+    assert_eq!(
+        (&waits.config_updates[..], waits.restarts()),
+        (&[][..], &[][..])
+    );
     assert!(
         waits
             .waiting
@@ -192,7 +195,7 @@ fn a_broker_is_fenced_or_restarted_only_after_another_has_opened() {
 
     server(&mut seen, 0).values.clear();
     let next = plan(&swapped, &seen);
-    assert_eq!((next.configure.len(), next.restarts().len()), (1, 1));
+    assert_eq!((next.config_updates.len(), next.restarts().len()), (1, 1));
 }
 
 #[test]
@@ -605,7 +608,7 @@ fn order_topic_configs_are_updated_when_groups_change() {
         .order_topics
         .insert("k".to_owned(), "broker-0:4;broker-2:4".to_owned());
     let next = plan(&two, &seen);
-    assert_eq!(next.scaling.orders["k"], "broker-0:4");
+    assert_eq!(next.scaling.order_topics["k"], "broker-0:4");
     assert!(permission(&next, "demo-broker-2-0"), "closed too early");
 }
 

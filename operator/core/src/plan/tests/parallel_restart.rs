@@ -14,7 +14,7 @@ fn outdated_fleet(
     let cluster = cluster(spec);
     let mut observed = with_replication(&cluster);
     new_image(&mut observed);
-    observed.rolls = true;
+    observed.is_rolling = true;
     let groups = cluster.broker.group_numbers().into_iter();
     for (group, master) in groups.map(|group| (group, master_of(&cluster, group))) {
         let here = topics.iter().filter(|(_, groups)| groups.contains(&group));

@@ -106,11 +106,11 @@ fn a_hibernated_cluster_is_ready_when_its_pods_have_stopped() {
 #[test]
 fn a_failed_step_leaves_no_condition_of_an_earlier_generation_to_wait_for() {
     let before = status_of(json!({"mode": "multi-master"}), |_| (), None, &at(0));
-    for (only_user, expected) in [(false, RECONCILING), (true, STALLED)] {
+    for (needs_user_action, expected) in [(false, RECONCILING), (true, STALLED)] {
         let failure = ReconcileFailure {
             reason: "Failed",
             message: "no",
-            only_user,
+            needs_user_action,
         };
         for previous in [None, Some(&before)] {
             let first = failed("2", None, Some(4), &failure, previous, &at(1));
@@ -130,7 +130,7 @@ fn a_missing_secret_stalls_only_when_nobody_delivers_it() {
     let failure = ReconcileFailure {
         reason: RefusalReason::SecretNotUsable.as_str(),
         message: "it does not exist",
-        only_user: true,
+        needs_user_action: true,
     };
     let first = failed("2", None, Some(3), &failure, None, &minute(0));
     let late = failed("2", None, Some(3), &failure, Some(&first), &minute(2));

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 
 use super::{GrpcBenchClient, ack_entry, consumer_settings, ensure_ok, producer_settings};
 use crate::load::pubsub::{BenchSubscribers, PubSubMessage, PubSubStats};
-use crate::load::{BenchLoadReport, BenchWorkload, BenchWorkloadKind, DRAIN, SendSchedule};
+use crate::load::{BenchLoadReport, BenchWorkload, BenchWorkloadKind, DRAIN_TIMEOUT, SendSchedule};
 
 /// Interval in which the end of a run is checked for missing responses and deliveries.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -23,6 +23,8 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// first send.
 const SUBSCRIBE_TIME: Duration = Duration::from_millis(500);
 
+/// Sends at the fixed rate of `load` while push consumers receive the messages, and reports the
+/// latencies of sends and deliveries after the warm-up.
 pub(super) async fn run(
     load: &BenchWorkload,
     address: SocketAddr,
@@ -55,6 +57,7 @@ pub(super) async fn run(
     let mut send_for = async |duration: Duration| {
         let send_deadline = Instant::now() + duration;
         while Instant::now() < send_deadline {
+            // Wait for the timer's next tick, and clear it.
             let mut ready = timer.readable().await?;
             let _ = rustix::io::read(timer.get_ref(), &mut [0u8; 8]);
             ready.clear_ready();
@@ -64,29 +67,35 @@ pub(super) async fn run(
                 let client = producers[number as usize % producers.len()].clone();
                 let topic = topics[message.topic].clone();
                 let stats = Arc::clone(&stats);
+
+                // The body carries the due time, from which a consumer computes the delivery
+                // latency.
                 let body = stats.lock().timed_body(*body_size, due - started_at).into();
-                stats.lock().sent(due);
+                stats.lock().record_send(due);
                 tokio::spawn(async move {
                     let tag = format!("t{}", message.tag);
                     let keys = vec![format!("order-{}", message.key)];
                     let result = client.send(&topic, number.into(), (tag, keys), body).await;
-                    stats.lock().acknowledged(due.elapsed(), result);
+                    stats.lock().record_send_response(due.elapsed(), result);
                 });
             }
         }
         anyhow::Ok(())
     };
 
+    // Warm up, and then measure.
     send_for(load.warmup).await?;
-    let start = stats.lock().begin(load)?;
+    let start = stats.lock().begin_measurement(load)?;
     send_for(load.duration).await?;
     let report = stats.lock().report(load, start)?;
 
-    // Wait for the outstanding responses and deliveries. A consumer only ends if it has failed.
-    let drain_deadline = Instant::now() + DRAIN;
+    // Wait for the outstanding responses and deliveries.
+    let drain_deadline = Instant::now() + DRAIN_TIMEOUT;
     while !stats.lock().is_idle() && Instant::now() < drain_deadline {
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
+
+    // A consumer task runs forever unless it fails, so one that has ended has an error.
     if let Some(consumer_result) = consumers.try_join_next() {
         consumer_result?.context("a consumer")?;
     }
@@ -106,6 +115,8 @@ async fn start_consumers(
     let groups = subscribers.group_names(load);
     let clients_per_group = subscribers.connections.div_ceil(groups.len());
 
+    // Assign the clients to the groups in turn. Within a group, client `i` takes every
+    // `clients_per_group`-th topic, starting with topic `i`.
     let mut consumers = JoinSet::new();
     for (number, group) in groups
         .iter()
@@ -121,6 +132,7 @@ async fn start_consumers(
             .cloned()
             .collect();
 
+        // The client numbers below `load.connections` belong to the producers.
         let client = GrpcBenchClient::connect(address, load.connections + number).await?;
         let settings = consumer_settings(client_type::PUSH_CONSUMER, group, &assigned_topics);
         client.start(settings).await?;
@@ -134,7 +146,8 @@ async fn start_consumers(
     Ok(consumers)
 }
 
-/// Receives and acknowledges the messages of one topic, until a receive fails.
+/// Receives and acknowledges the messages of one topic, as a push consumer does. Runs until a
+/// receive fails.
 async fn consume(
     client: GrpcBenchClient,
     group: String,
@@ -149,6 +162,8 @@ async fn consume(
     };
 
     loop {
+        // The broker streams a status and the messages as separate responses. `MESSAGE_NOT_FOUND`
+        // only means that the long poll has timed out.
         let responses: Vec<ReceiveMessageResponse> =
             client.call("ReceiveMessage", &request).await?;
         for response in responses {
@@ -161,7 +176,9 @@ async fn consume(
                 continue;
             };
 
-            stats.lock().delivered(started_at.elapsed(), &message.body);
+            stats
+                .lock()
+                .record_delivery(started_at.elapsed(), &message.body);
 
             // Acknowledge in the background, so that the next receive is not delayed.
             let entry = ack_entry(message).context("a message without a receipt handle")?;
@@ -172,7 +189,7 @@ async fn consume(
             let topic = topic.clone();
             tokio::spawn(async move {
                 let result = client.acknowledge(&group, &topic, &[entry]).await;
-                stats.lock().answered(result);
+                stats.lock().record_other_response(result);
             });
         }
     }
