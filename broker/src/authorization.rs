@@ -58,6 +58,8 @@ const BOOKKEEPING_TOPICS: [&str; 4] = [
     LEASE_TOPIC,
     STATE_TOPIC,
 ];
+/// Stands in for the request code where there is none, as in a gRPC call.
+const NO_REQUEST_CODE: i32 = 0;
 /// Limit on the resource names in the audit log line of a denied request.
 const MAX_LOGGED_NAMES: usize = 8;
 /// Interval in which the files with accounts are checked for changes.
@@ -155,9 +157,10 @@ impl Authorizer {
 
     /// Maps the resources that a request names to the resources on which permissions are granted.
     ///
-    /// A retry topic is replaced by the group that owns it and the topic that this group pops. A
-    /// reply topic that is open to all accounts is dropped. Reading a [shared
-    /// topic](is_shared_topic) requires a super user.
+    /// - A retry topic is replaced by the group that owns it. A pop retry topic also needs the
+    ///   original topic that the group pops from.
+    /// - A reply topic that is open to all accounts is dropped.
+    /// - Reading a [shared topic](is_shared_topic) requires a super user.
     fn resolve<'a>(
         &self,
         code: i32,
@@ -166,24 +169,25 @@ impl Authorizer {
         let requested_resources = std::mem::take(&mut permissions.resources);
         let mut requesting_group: Option<Cow<'a, str>> = None;
 
-        // The owner of an ambiguous retry topic depends on the requesting group. A request lists
-        // its group after its topics, so iterate backwards to see the group first. The order is
-        // restored after the loop.
+        // The name of a retry topic may fit several groups, and the requesting group then decides
+        // who owns the topic. A request lists its group after its topics, so iterate backwards to
+        // see the group first. The order is restored after the loop.
         for requested in requested_resources.into_iter().rev() {
             let needs_own_permission = match requested.kind {
                 AclResourceType::Topic => {
-                    let is_retry_topic = self.require_retry_topic_owner(
+                    let is_replaced_by_owner = self.require_retry_topic_owner(
                         &mut permissions,
                         &requested.name,
                         requesting_group.as_deref(),
                         requested.actions,
                     );
-                    !is_retry_topic && !self.is_open_reply_topic(code, &requested.name)
+                    !is_replaced_by_owner && !self.is_open_reply_topic(code, &requested.name)
                 }
                 AclResourceType::Group => {
-                    // The retry topic of a group that does not exist yet may have the same name as
-                    // the pop retry topic of another group. Require the permissions of that topic's
-                    // owner, so that the new group cannot take it over.
+                    // The requested group may not exist yet. Its future retry topic may then have
+                    // the same name as the pop retry topic of another group. Require the
+                    // permissions for that other group too, so that the new group cannot take over
+                    // the topic.
                     if self.metadata.groups.find(&requested.name).is_none() {
                         let retry_topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{}", requested.name);
                         self.require_retry_topic_owner(
@@ -208,8 +212,9 @@ impl Authorizer {
         permissions
     }
 
-    /// If `topic` is a retry topic with an owner, adds the owning group and the topic that this
-    /// group pops to `permissions`. Returns whether it did.
+    /// If `topic` is a retry topic that a group owns, adds that group to the resources in
+    /// `permissions`. For a pop retry topic, also adds the original topic that the group pops from.
+    /// Returns whether `topic` is such an owned retry topic.
     #[inline]
     fn require_retry_topic_owner(
         &self,
@@ -222,8 +227,8 @@ impl Authorizer {
             return false;
         };
 
-        // Consumers send failed messages to their retry topic, so sending to it requires only the
-        // permission to consume.
+        // Consumers send failed messages to their retry topic. Sending to a retry topic therefore
+        // requires only the permission to consume.
         let actions = match requested_actions {
             AclActionSet::PUB => AclActionSet::SUB,
             other => other,
@@ -255,10 +260,11 @@ impl Authorizer {
             && topic.strip_suffix("_REPLY_TOPIC") == Some(&*self.cluster_name)
     }
 
-    /// Authenticates the sender of a request. `code` is the request code, or 0 for a gRPC call.
+    /// Authenticates the sender of a request. `code` is the request code, or `NO_REQUEST_CODE` (0)
+    /// for a gRPC call. `is_signed` checks the request's signature against a secret.
     ///
-    /// `is_signed` checks the request's signature against a secret. If the caller is the same as
-    /// `previous`, that principal is returned again, so that it keeps its permission cache.
+    /// `previous` is the principal of an earlier request. If the caller is still the same, that
+    /// principal is reused, so that its permission cache is kept.
     ///
     /// # Errors
     ///
@@ -276,10 +282,9 @@ impl Authorizer {
             user,
         } = caller;
 
-        // Authorize a request that needs no permissions, which checks only the caller's identity.
-        // If a whitelist exempts the request, `verify` is not called and `is_verified` keeps its
-        // initial value: with `plain_acl.yml`, a whitelisted address is trusted to name its
-        // account.
+        // A whitelist may exempt the request. `verify` is then never called, so `is_verified` keeps
+        // this initial value. It is true with `plain_acl.yml`, where a whitelisted address is
+        // trusted to name its own account.
         let mut is_verified = self.is_plain();
         let mut unused_signature_check = Some(is_signed);
         let verify = |secret: &SigningKey| {
@@ -288,19 +293,17 @@ impl Authorizer {
                 .is_some_and(|is_signed| is_signed(secret));
             is_verified
         };
-        self.authorize(
-            code,
-            address.ip(),
-            user,
-            verify,
-            RequiredAclPermissions::default,
-        )
-        .map_err(|denied| self.refuse(caller, code, "", denied))?;
+
+        // Check only the caller's identity, by authorizing a request that needs no permissions.
+        let no_permissions = RequiredAclPermissions::default;
+        let no_subject = "";
+        self.authorize(code, address.ip(), user, verify, no_permissions)
+            .map_err(|denied| self.refuse(caller, code, no_subject, denied))?;
 
         if !self.is_plain()
             && let Some(is_signed) = unused_signature_check
         {
-            // With RocketMQ 5.3's ACL, an exempt request may still name a user. Check its signature
+            // With RocketMQ 5.3's ACL, an exempt request may still name a user. Check the signature
             // now, so that the principal gets that user only if the signature is valid.
             is_verified = self.metadata.users.authenticate(user, is_signed).is_ok();
         }
@@ -346,13 +349,14 @@ impl Authorizer {
         self.metadata.users.find(user)?.quota.clone()
     }
 
-    /// Counts and logs a denial, and returns the error to respond with. `denied_code` is 0 for a
-    /// gRPC call. `subject` names the requested resources in the audit log.
+    /// Counts and logs a denial, and returns the error to respond with. `denied_request_code` is the code
+    /// of the denied request, or `NO_REQUEST_CODE` for a gRPC call. `subject` names the requested
+    /// resources in the audit log.
     #[cold]
     fn refuse(
         &self,
         caller: ClaimedCallerIdentity<'_>,
-        denied_code: i32,
+        denied_request_code: i32,
         subject: &str,
         denied: AclAccessDenied,
     ) -> RequestError {
@@ -374,14 +378,14 @@ impl Authorizer {
             ..RequestError::new(error_code, denied.to_string())
         };
 
-        let request_name = match denied_code {
-            0 => "gRPC",
-            _ => request_code::name(denied_code),
+        let request_name = match denied_request_code {
+            NO_REQUEST_CODE => "gRPC",
+            _ => request_code::name(denied_request_code),
         };
         audit(
             caller.address,
             caller.user,
-            (request_name, denied_code),
+            (request_name, denied_request_code),
             subject,
             &Err(denied),
         );
@@ -443,7 +447,7 @@ struct AuthenticatedIdentity {
 
 struct CachedPermission {
     /// [`Authorizer::generation`] and the request's code.
-    cache_key: (u64, i32),
+    generation_and_code: (u64, i32),
     resource: RequestedAclResource<'static>,
 }
 
@@ -571,9 +575,9 @@ impl Principal {
     ) -> Result<(), RequestError> {
         let describe = || names_of(resources);
 
-        // Only a decision about a single ordinary topic is cached. For a group or a retry topic,
-        // the required permissions depend on who owns the retry topic, which can change without a
-        // new generation.
+        // Only the decision about a single ordinary topic is cached. For a group or a retry topic,
+        // the required permissions depend on which group owns the retry topic. That owner can
+        // change without invalidating the cache.
         let is_ordinary_topic = |requested: &RequestedAclResource<'_>| {
             requested.kind == AclResourceType::Topic
                 && !requested.name.starts_with(RETRY_GROUP_TOPIC_PREFIX)
@@ -587,12 +591,13 @@ impl Principal {
             _ => return self.check(code, || required_permissions(resources), describe),
         };
 
-        // The cache holds the last permission that was granted. On a miss, check the request and
-        // remember the permission.
+        // The cache holds the last permission that was granted. It is valid only for the same
+        // request code and the same generation (version) of the accounts. On a miss, check the
+        // request and remember the permission.
         let generation_and_code = (identity.authorizer.generation(), code);
         let mut cached = identity.last_permitted.lock();
         let is_cache_hit = |cached: &CachedPermission| {
-            cached.cache_key == generation_and_code && cached.resource == *topic
+            cached.generation_and_code == generation_and_code && cached.resource == *topic
         };
         if !cached.as_ref().is_some_and(is_cache_hit) {
             self.check(code, || required_permissions(resources), describe)?;
@@ -601,7 +606,7 @@ impl Principal {
                 ..*topic
             };
             *cached = Some(CachedPermission {
-                cache_key: generation_and_code,
+                generation_and_code,
                 resource,
             });
         }
@@ -687,11 +692,12 @@ impl Principal {
         })
     }
 
-    /// Reads the record at a log position, on behalf of a request with this code.
+    /// Reads the record at `position` in the commit log, after checking the permissions of the
+    /// request that asks for it. Returns `None` if no record begins there. May read from disk.
     ///
-    /// The request needs one of `actions` on the record's topic, or on a light queue that contains
-    /// the record. `group` is the consumer group that the request names. Returns `None` if no
-    /// record begins at `position`. May read from disk.
+    /// `code` is the request's code, and `group` is the consumer group that the request names. The
+    /// request needs permission for one of `actions`, either on the record's topic or on a light
+    /// queue that contains the record.
     pub(crate) fn read_message(
         &self,
         broker: &BrokerState,
@@ -710,22 +716,22 @@ impl Principal {
         };
 
         // A waiting message (delayed, or part of an open transaction) is stored in an internal
-        // topic until it is delivered to its real topic. A tool may read it with the permission for
-        // the real topic or a light queue. It is withheld from a consumer, which asks only for
-        // `SUB`: the consumer needs the permission for the internal topic itself.
+        // topic until it is delivered to its real topic. A tool may read a waiting message if it
+        // has permission for the real topic or for a light queue. A consumer, recognized by asking
+        // only for `SUB`, needs permission for the internal topic itself.
         let is_waiting = WAITING_TOPICS.contains(&&*record.topic_str());
-        let is_withheld = is_waiting && actions == AclActionSet::SUB;
+        let needs_internal_topic_permission = is_waiting && actions == AclActionSet::SUB;
 
-        let queue_list =
+        let light_queue_list =
             String::from_utf8_lossy(record.property(lite::QUEUES_PROPERTY).unwrap_or_default());
-        let permits =
+        let is_permitted =
             |name: &str| self.may(code, resource(AclResourceType::Topic, name.into(), actions));
-        let is_allowed_by_light_queue =
-            !is_withheld && store::light_queues(&queue_list).any(|(_, name)| permits(name));
+        let is_allowed_by_light_queue = !needs_internal_topic_permission
+            && store::light_queues(&light_queue_list).any(|(_, name)| is_permitted(name));
 
         // Unless a light queue gives access, check the record's topic and the group.
         if !is_allowed_by_light_queue {
-            let real_topic = if is_waiting && !is_withheld {
+            let real_topic = if is_waiting && !needs_internal_topic_permission {
                 record.property(property::REAL_TOPIC)
             } else {
                 None
@@ -744,15 +750,16 @@ impl Principal {
         identify_client_in(request, self.address, self.user())
     }
 
-    /// Returns the principal of the client on whose behalf this principal, another broker, has
-    /// forwarded a request. `address` and `user` are the client's, as the forwarded request states
-    /// them.
+    /// Returns the principal of the client for which a request was forwarded. `self` is the broker
+    /// that has forwarded the request. `address` and `user` identify the client, and are taken from
+    /// the request.
     ///
     /// # Errors
     ///
     /// Fails unless this principal may send broker-to-broker requests.
     pub(crate) fn delegate(&self, address: &str, user: Option<&str>) -> Result<Self, RequestError> {
         let Some(identity) = &self.identity else {
+            // Access control is off.
             return Ok(self.clone());
         };
 
@@ -764,20 +771,23 @@ impl Principal {
         let authorizer = &identity.authorizer;
         let broker_address = self.address;
 
-        // Check that the sender is a broker. With RocketMQ 5.3's ACL, ask the account directly,
-        // because `decide` would allow any request if its code is whitelisted or
-        // `authorizationEnabled=false`. The signature has already been checked.
+        // Check that the sender has the permissions of a broker.
         let decision = if authorizer.is_plain() {
-            self.decide(0, broker_permissions)
+            self.decide(NO_REQUEST_CODE, broker_permissions)
         } else {
+            // With RocketMQ 5.3's ACL, `decide` allows any request if the request's code is
+            // whitelisted or if `authorizationEnabled=false`. So ask the sender's account directly.
+            let signature_already_checked = |_: &SigningKey| true;
             let account = authorizer
                 .metadata
                 .users
-                .authenticate(self.user(), |_| true);
+                .authenticate(self.user(), signature_already_checked);
             account
                 .and_then(|account| account.authorize(broker_address.ip(), &broker_permissions()))
         };
-        decision.map_err(|denied| self.refuse(identity, 0, "a forwarded request", denied))?;
+        decision.map_err(|denied| {
+            self.refuse(identity, NO_REQUEST_CODE, "a forwarded request", denied)
+        })?;
 
         let address = address.parse().map_err(|_| {
             RequestError::system_error(format!("{PRINCIPAL_ADDRESS} is no socket address"))
@@ -883,13 +893,13 @@ impl AclDenialLogThrottle {
     }
 }
 
-/// Writes an audit log line: who did what from where, and whether it was allowed. `what` and `code`
-/// are the request's name and code, and `subject` names its resources. Lines about denials are
+/// Writes an audit log line: who did what from where, and whether it was allowed. `request_name`
+/// and `code` identify the request, and `subject` names its resources. Lines about denials are
 /// rate-limited.
 pub(crate) fn audit(
     from: SocketAddr,
     user: Option<&str>,
-    (what, code): (&str, i32),
+    (request_name, code): (&str, i32),
     subject: &str,
     decision: &Result<(), AclAccessDenied>,
 ) {
@@ -897,9 +907,11 @@ pub(crate) fn audit(
 
     let user = user.unwrap_or("-");
     let Err(denied) = decision else {
-        return tracing::info!(user, %from, what, code, on = subject, "audit: allowed");
+        return tracing::info!(user, %from, what = request_name, code, on = subject, "audit: allowed");
     };
 
+    // The throttle returns `None` if this line must be suppressed. Otherwise it returns the number
+    // of lines that it has suppressed since the last logged line.
     let now = Instant::now();
     let admission = THROTTLE
         .lock()
@@ -909,18 +921,18 @@ pub(crate) fn audit(
             suppressed_lines: 0,
         })
         .admit(now);
-    let Some(left_out) = admission else {
+    let Some(suppressed_line_count) = admission else {
         return;
     };
 
     tracing::warn!(
         user = quoted(user),
         %from,
-        what,
+        what = request_name,
         code,
         on = quoted(subject),
         known_user = !matches!(denied, AclAccessDenied::Unknown(_) | AclAccessDenied::Unsigned),
-        left_out,
+        left_out = suppressed_line_count,
         "audit: refused: {denied}"
     );
 }

@@ -81,8 +81,8 @@ impl<'a> BacklogScanner<'a> {
             }
         };
 
-        // Start at the first message that still exists, and take a share of the scanner's remaining
-        // entries.
+        // Start at the first message that still exists. All scans of this scanner share a budget of
+        // queue entries, so this scan may read only a fraction of the remaining budget.
         let store = &self.broker.store;
         let start = store
             .min_offset(topic, queue_id)
@@ -91,18 +91,19 @@ impl<'a> BacklogScanner<'a> {
             .clamp(MIN_ENTRIES_PER_BACKLOG, MAX_ENTRIES_PER_BACKLOG);
 
         // An earlier scan may have found that the range begins with a run of messages that the
-        // filter excludes. Skip that run, provided that its last entry still points to the same log
-        // position. It does not if the topic was recreated or the log was truncated.
-        let runs = &self.broker.clients.filtered_runs;
-        let key = FilteredRunKey::new(topic, queue_id, tag_hashes, start);
+        // filter excludes. Skip that run if its last entry still points to the same log position.
+        // The position differs if the topic was recreated or the log was truncated.
+        let filtered_runs = &self.broker.clients.filtered_runs;
+        let run_key = FilteredRunKey::new(topic, queue_id, tag_hashes, start);
         let mut scan_start = start;
-        if let Some(run) = runs.get(key) {
-            let last_excluded = store.query_consume_queue(topic, queue_id, run.queue_offset, 1)?;
+        if let Some(run_end) = filtered_runs.get(run_key) {
+            let last_excluded =
+                store.query_consume_queue(topic, queue_id, run_end.queue_offset, 1)?;
             if last_excluded
                 .first()
-                .is_some_and(|&(phy_offset, ..)| phy_offset == run.phy_offset)
+                .is_some_and(|&(phy_offset, ..)| phy_offset == run_end.phy_offset)
             {
-                scan_start = offsets.end.min(run.queue_offset + 1);
+                scan_start = offsets.end.min(run_end.queue_offset + 1);
             }
         }
 
@@ -111,8 +112,8 @@ impl<'a> BacklogScanner<'a> {
             .set(self.remaining_entries.get() - entry_count);
         let entries =
             store.query_consume_queue(topic, queue_id, scan_start, entry_count as usize)?;
-        let matches = entries.iter().map(|(_, _, tag)| tag_hashes.contains(tag));
-        let backlog = estimate(scan_start..offsets.end, matches);
+        let is_match_per_entry = entries.iter().map(|(_, _, tag)| tag_hashes.contains(tag));
+        let backlog = estimate(scan_start..offsets.end, is_match_per_entry);
 
         // If the range is too long for one scan, remember where its leading run of excluded
         // messages ends, so that the next scan continues from there.
@@ -124,7 +125,7 @@ impl<'a> BacklogScanner<'a> {
                 queue_offset: backlog.first_offset - 1,
                 phy_offset,
             };
-            runs.insert(key, run_end);
+            filtered_runs.insert(run_key, run_end);
         }
         Ok(backlog)
     }

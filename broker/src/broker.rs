@@ -260,8 +260,8 @@ impl Broker {
         Self::start_on_disk(settings, clock, Arc::new(RealDisk)).await
     }
 
-    /// Like [`Self::start_with_clock`], but the store uses the file operations of `disk`, which
-    /// tests can make fail.
+    /// Like [`Self::start_with_clock`], but the store does its file operations through `disk`.
+    /// Tests use this to inject failures.
     pub async fn start_on_disk(
         mut settings: BrokerSettings,
         clock: Arc<dyn Clock>,
@@ -269,13 +269,13 @@ impl Broker {
     ) -> Result<Arc<Self>, BrokerStartError> {
         runtime::descriptors::raise_limit();
 
-        // Check the settings, the accounts and the store before anything is changed.
+        // Check the settings, the ACL accounts and the store before anything is changed on disk.
         settings.resolve_advertised().await?;
         let tls = settings.tls()?;
         let (acl, users_to_migrate) = load_accounts(&settings, &tls)?;
         let mut store_config = checked_store_config(&settings, &tls).await?;
 
-        // Bind all ports before the store is opened, which may take long.
+        // Bind all ports first, because opening the store may take long.
         let listeners = ClientPortListeners::bind(&settings)?;
         let listen_address = listeners.main_address;
         let ha_listener = ha::HaListener::bind(&settings, listen_address.port())
@@ -285,12 +285,12 @@ impl Broker {
 
         let store = open_store(store_config, Arc::clone(&clock), disk).await?;
         let addresses = (listen_address, ha_listener.port());
-        let (broker, registration) =
+        let (broker, registrar_inputs) =
             match Self::assemble(settings, (tls, acl), clock, &store, addresses, &health) {
                 Ok(assembled) => assembled,
                 Err(error) => {
-                    // Close the store cleanly, so that the broker that used this directory before
-                    // can open it again.
+                    // Close the store cleanly, so that the user can go back to the broker that used
+                    // this directory before.
                     let _ = runtime::task::spawn_blocking(move || store.shutdown()).await;
                     return Err(error);
                 }
@@ -303,7 +303,7 @@ impl Broker {
 
         // Start the services, and accept clients only after that.
         broker
-            .start_threads(registration, ha_listener)
+            .start_threads(registrar_inputs, ha_listener)
             .map_err(BrokerStartError::Thread)?;
         broker.spawn(role_change::follow(Arc::clone(state), broker.stop.clone()));
         if let Some(startup) = dledger_startup {
@@ -322,27 +322,29 @@ impl Broker {
     }
 
     /// Builds a broker around its opened store, without starting its services. Also returns the
-    /// inputs of the registration thread. For `access` and `addresses`, see [`build`].
+    /// inputs of the registration thread.
     fn assemble(
         settings: BrokerSettings,
-        access: (Arc<TlsContext>, Option<Arc<PlainAclManager>>),
+        (tls, acl): (Arc<TlsContext>, Option<Arc<PlainAclManager>>),
         clock: Arc<dyn Clock>,
         store: &Arc<MessageStore>,
-        addresses: (SocketAddr, u16),
+        (listen_address, ha_port): (SocketAddr, u16),
         health: &Arc<HealthProbeState>,
     ) -> Result<(Arc<Self>, RegistrarInputs), BrokerStartError> {
+        // Record a power cut before anything else can fail. After a failed start, the next start
+        // would no longer know of the power cut.
         ha::ReplicaStateFiles::new(&settings)
             .record_power_loss(store)
             .map_err(BrokerStartError::ReplicaStateFiles)?;
 
-        let on_damage = OnDamagedStateLog::UseFiles;
-        let (state, registration) = build(
+        let on_damaged_state_log = OnDamagedStateLog::UseFiles;
+        let (state, registrar_inputs) = build(
             settings,
-            access,
+            (tls, acl),
             clock,
             Arc::clone(store),
-            addresses,
-            on_damage,
+            (listen_address, ha_port),
+            on_damaged_state_log,
         )?;
         let failover =
             ha::FailoverService::prepare(&state).map_err(BrokerStartError::ReplicaStateFiles)?;
@@ -357,7 +359,7 @@ impl Broker {
             threads: Mutex::default(),
             state,
         });
-        Ok((broker, registration))
+        Ok((broker, registrar_inputs))
     }
 
     /// Starts registration, the background services, replication and metadata synchronization.
@@ -431,26 +433,27 @@ impl Broker {
         http::HealthCheck::metrics(&*self.health)
     }
 
-    /// Creates those of the migrated `users` that do not exist yet. Only a master can create users,
-    /// so any other broker retries in the background until it is master or has received the users
-    /// from its master.
+    /// Creates the `users` that were migrated from `plain_acl.yml`, unless they exist already.
+    ///
+    /// Only a master can create users. Any other broker retries in the background, until it becomes
+    /// master or receives the users from its master.
     fn add_missing_users(&self, users: Vec<AclUser>) {
         let state = Arc::clone(&self.state);
 
-        // Returns true once all users exist.
+        // Returns whether all users exist after the attempt.
         let try_add = move || {
-            let manager = &state.metadata.users;
-            if users
+            let user_manager = &state.metadata.users;
+            let all_exist = users
                 .iter()
-                .all(|user| manager.find(&user.username).is_some())
-            {
+                .all(|user| user_manager.find(&user.username).is_some());
+            if all_exist {
                 return true;
             }
             if state.node.role.current().role != ReplicaRole::Master {
                 return false;
             }
 
-            let result = manager.add_missing(users.clone());
+            let result = user_manager.add_missing(users.clone());
             match &result {
                 Ok(count) => tracing::info!(count, "made users of the accounts in plain_acl.yml"),
                 Err(error) => {
@@ -482,7 +485,8 @@ impl Broker {
         let memory = &self.state.node.memory;
         let authorizer = Authorizer::of(&self.state);
 
-        // A main port may also answer `GET /readyz`, but its VIP channel does not.
+        // If `readiness` is configured, a port also answers `GET /readyz`. VIP channel ports never
+        // do.
         let readiness = if is_vip_channel {
             None
         } else {
@@ -496,8 +500,8 @@ impl Broker {
                 u64::try_from(raw_config.server_channel_max_idle_time_seconds).unwrap_or(120),
             ),
             outbox_backpressure_bytes: OUTBOX_LIMIT,
-            // Exceeding this limit closes the connection, so keep it above anything that the memory
-            // budget for responses can admit.
+            // A connection is closed if its unsent responses exceed this limit. So keep the limit
+            // well above the memory budget for responses.
             outbox_hard_limit_bytes: defaults
                 .outbox_hard_limit_bytes
                 .max(2 * memory.responses.limit()),
@@ -541,23 +545,24 @@ impl Broker {
         if !state.node.enter(BrokerLifecyclePhase::Draining) {
             return;
         }
-        let deadline = Instant::now() + state.node.settings.shutdown_grace_period;
+        let grace_deadline = Instant::now() + state.node.settings.shutdown_grace_period;
 
         // Hand over the master's role first, so that clients find a successor when this broker
         // unregisters.
-        self.hand_over(deadline).await;
+        self.hand_over(grace_deadline).await;
 
-        // If this broker is still master, nobody could take over, so requests need not wait for a
-        // successor.
+        // If this broker is still master, no other broker could take over. Record that, so that
+        // requests do not wait for a successor.
         state
             .clients
             .forwarding
             .set_last_master(state.node.is_master());
-        self.unregister(deadline).await;
+        self.unregister(grace_deadline).await;
 
-        // Keep serving and forwarding while clients move away.
+        // Keep serving while clients move away, and keep forwarding their requests to the new
+        // master.
         let drain_period = state.node.settings.shutdown_drain;
-        let drain_deadline = deadline + drain_period;
+        let drain_deadline = grace_deadline + drain_period;
         let _ = tokio::time::timeout(drain_period, state.node.wait_connections_closed()).await;
         forward::drain(state, drain_deadline).await;
         // Let the requests that wait for a slave get their responses.
@@ -572,16 +577,16 @@ impl Broker {
             let _ = task.await;
         }
 
-        // Stop the services that append, and log the final state. The log then no longer grows, so
-        // a slave can copy all of it.
+        // Stop the services that append to the commit log, and append the final state records. The
+        // commit log then no longer grows, so a slave can copy all of it.
         let broker = Arc::clone(self);
         let last_append = runtime::task::spawn_blocking(move || {
             broker.background.stop_appending();
             broker.state.state_log.tick();
         });
         let _ = last_append.await;
-        let last_deadline = drain_deadline.max(Instant::now() + MIN_LAST_DRAIN);
-        ha::drain(state, last_deadline).await;
+        let final_copy_deadline = drain_deadline.max(Instant::now() + MIN_LAST_DRAIN);
+        ha::drain(state, final_copy_deadline).await;
 
         let broker = Arc::clone(self);
         let _ = runtime::task::spawn_blocking(move || broker.close()).await;
@@ -624,15 +629,16 @@ impl Broker {
             metadata, store, ..
         } = &*self.state;
 
-        self.background.stop(|| self.ha.stop());
+        let stop_replication = || self.ha.stop();
+        self.background.stop(stop_replication);
         if let Some(metrics) = self.state.timer_metrics() {
-            let config = self.state.node.settings.store_root.join("config");
+            let config_dir = self.state.node.settings.store_root.join("config");
             metadata
                 .config_writer
-                .save(config.join("timermetrics"), metrics);
+                .save(config_dir.join("timermetrics"), metrics);
         }
-        if let Some(group) = self.context.dledger.get() {
-            group.stop();
+        if let Some(dledger_group) = self.context.dledger.get() {
+            dledger_group.stop();
         }
 
         // Write the metadata files.
@@ -679,7 +685,8 @@ async fn expire_polls(broker: Arc<BrokerState>, stop: CancellationToken) {
     }
 }
 
-/// Does the small periodic work once per [`TICK`], until `stop` is cancelled.
+/// Does the small periodic work once per [`TICK`], until `stop` is cancelled: updates the
+/// statistics, answers overdue sends, trims memory and expires clients.
 async fn run_housekeeping(broker: Arc<BrokerState>, stop: CancellationToken) {
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
@@ -697,7 +704,7 @@ async fn run_housekeeping(broker: Arc<BrokerState>, stop: CancellationToken) {
         let today = local_day(clock.now_ms());
         broker.node.stats.tick(clock.monotonic(), today);
 
-        // Respond to the sends that have waited too long for a flush, a slave or a slow disk.
+        // Time out the sends that have waited too long for a flush.
         let flush_timeout =
             Duration::from_millis(u64::try_from(config.sync_flush_timeout).unwrap_or(0));
         if let Some(cutoff) = now.checked_sub(flush_timeout) {
@@ -705,6 +712,9 @@ async fn run_housekeeping(broker: Arc<BrokerState>, stop: CancellationToken) {
                 .pending_send_acks
                 .expire(cutoff, broker.reached(SendAckLevel::Replicated));
         }
+
+        // While the disk is slow, responses are held back to slow the producers down. Send the
+        // responses that have been held for `MAX_ACK_HOLD`.
         if let Some(cutoff) = now.checked_sub(MAX_ACK_HOLD) {
             let confirm_offset = broker.store.watermarks().confirm;
             let replicated_offset = broker.replicas.replicated_position();
@@ -774,9 +784,10 @@ pub(crate) fn start_background_services(
     services.start(&compaction)
 }
 
-/// Registers the store's callbacks, which notify the parts that wait for its messages and
-/// watermarks, and decide which log files may be deleted. The callbacks hold only weak references,
-/// because the state owns the store.
+/// Registers the broker's callbacks with the store. The callbacks react to loaded queues, new
+/// messages and advancing watermarks, and decide which log files may be deleted.
+///
+/// The callbacks hold only weak references, because `state` owns the store.
 fn listen_to_store(
     state: &Arc<BrokerState>,
     compaction: &Arc<CompactionService>,
@@ -784,7 +795,7 @@ fn listen_to_store(
 ) {
     let store = &state.store;
 
-    // When a queue is loaded, tell the consumer offsets where it ends.
+    // When a queue is loaded, report its end, so that consumer offsets past that end are clamped.
     let weak_state = Arc::downgrade(state);
     store.on_queue_loaded(Box::new(move |queue| {
         if let Some(state) = weak_state.upgrade() {
@@ -802,8 +813,8 @@ fn listen_to_store(
         }
     }));
 
-    // A log file may be deleted once no service needs the messages in its range. If one does, a
-    // slave asks its master to copy those messages to the end of the log.
+    // The guard returns whether a log file may be deleted. That is the case once no service needs
+    // the messages in the file.
     let weak_state = Arc::downgrade(state);
     let compaction = Arc::downgrade(compaction);
     store.set_deletion_guard(Box::new(move |file_range| {
@@ -815,16 +826,19 @@ fn listen_to_store(
             && transaction_check::can_release(&state, &file_range)
             && compaction.can_release(&file_range)
             && state.state_log.can_release(&file_range);
+        // If a service still needs messages, a slave asks its master to copy them to the end of the
+        // log. `request_release` returns true only if the master has made the copies, and the
+        // slave's disk is too full to receive them.
         can_release || metadata_sync::request_release(&state, file_range)
     }));
 
     // When a watermark advances, send the new data to the slaves and respond to the waiting sends.
     let weak_state = Arc::downgrade(state);
     let ha = Arc::downgrade(ha);
-    store.on_watermark(Box::new(move |marks| {
+    store.on_watermark(Box::new(move |watermarks| {
         if let (Some(state), Some(ha)) = (weak_state.upgrade(), ha.upgrade()) {
             ha.log_moved(&state.event_loop);
-            watermark_moved(&state, &marks);
+            watermark_moved(&state, &watermarks);
         }
     }));
 }
@@ -871,8 +885,9 @@ pub(crate) enum OnDamagedStateLog {
     Fail,
 }
 
-/// Creates the shared state from the opened store and the files in `config`, and applies the state
-/// log to it. Also returns the inputs of the registration thread.
+/// Creates the broker's shared state from the opened store and the files in the store's `config`
+/// directory. Then applies the state log to that state. Also returns the inputs of the registration
+/// thread.
 pub(crate) fn build(
     settings: BrokerSettings,
     (tls, acl): (Arc<TlsContext>, Option<Arc<PlainAclManager>>),
@@ -884,7 +899,7 @@ pub(crate) fn build(
     let raw_config = settings.raw_config.clone();
     let config_writer = Arc::new(start_config_writer(&store)?);
     let stats = Arc::new(BrokerStatsManager::new(&raw_config.broker_cluster_name));
-    let (registrar, registration) = NamesrvRegistrar::new();
+    let (registrar, registrar_inputs) = NamesrvRegistrar::new();
     let unlogged_changes = Arc::<UnloggedMetadataChanges>::default();
 
     let metadata = load_metadata(
@@ -908,6 +923,9 @@ pub(crate) fn build(
         let topics = Arc::clone(&metadata.topics);
         DueMessageDeliverer::new(store, topics, Arc::clone(&stats), Arc::clone(&state_log))
     };
+    let timer_precision_ms = raw_config
+        .timer_wheel_enable
+        .then_some(raw_config.timer_precision_ms.into());
     let schedule = ScheduleMessageService::load(
         settings.store_root.join("config").join("delayOffset.json"),
         DelayLevels::new(settings.delay_levels.clone()),
@@ -917,11 +935,7 @@ pub(crate) fn build(
         Arc::clone(&metadata.config_writer),
         raw_config.flush_delay_offset_interval.into(),
     )?
-    .with_timers(
-        raw_config
-            .timer_wheel_enable
-            .then_some(raw_config.timer_precision_ms.into()),
-    );
+    .with_timers(timer_precision_ms);
     let timers = TimerMessageService::new(
         settings.store_root.clone(),
         timer_settings(&raw_config),
@@ -944,66 +958,69 @@ pub(crate) fn build(
     let config = node.config();
     let response_encoder =
         SendResponseEncoder::new(node.store_host(), &config.region_id, config.trace_on);
-    let acks = PendingSendAckTable::new(response_encoder, Arc::clone(&node.metrics))
+    let pending_send_acks = PendingSendAckTable::new(response_encoder, Arc::clone(&node.metrics))
         .with_elections(config.enable_controller_mode);
     let state = BrokerState::new(
         node,
         store,
         metadata,
         state_log,
-        acks,
+        pending_send_acks,
         Arc::new(schedule),
         Arc::new(timers),
     );
 
-    // The state log restores the offsets at which empty queues continue, so the queues of the
-    // services are loaded after it.
+    // Load the queues of the background services last. If such a queue is empty, it needs the
+    // offset of its next message, which the state log restores.
     system_queues::load_state_queue(&state.store)?;
     load_state_log(&state, unlogged_changes, on_damage)?;
     system_queues::load_service_queues(&state.store)?;
-    Ok((Arc::new(state), registration))
+    Ok((Arc::new(state), registrar_inputs))
 }
 
-/// Loads the topics, groups, users, request modes and offsets from the files in `config`.
+/// Loads the topics, groups, users, request modes and offsets from the files in the store's
+/// `config` directory.
 fn load_metadata(
     settings: &BrokerSettings,
     config_writer: Arc<ConfigFileWriter>,
     clock: &Arc<dyn Clock>,
     registrar: &NamesrvRegistrar,
-    unlogged: &Arc<UnloggedMetadataChanges>,
+    unlogged_changes: &Arc<UnloggedMetadataChanges>,
 ) -> Result<BrokerMetadata, BrokerStartError> {
     let raw_config = &settings.raw_config;
-    let directory = settings.store_root.join("config");
+    let config_dir = settings.store_root.join("config");
 
     let topics = TopicConfigManager::load(
-        directory.join("topics.json"),
+        config_dir.join("topics.json"),
         raw_config,
         Arc::clone(&config_writer),
         Arc::clone(clock),
         registrar.clone(),
-        Arc::clone(unlogged),
+        Arc::clone(unlogged_changes),
     )?;
     let groups = SubscriptionGroupManager::load(
-        directory.join("subscriptionGroup.json"),
+        config_dir.join("subscriptionGroup.json"),
         Arc::clone(&config_writer),
         Arc::clone(clock),
-        Arc::clone(unlogged),
+        Arc::clone(unlogged_changes),
     )?
     .with_light_queues(raw_config.enable_lmq);
+    // Users enter the state log only if there is a cipher to encrypt their records.
+    let are_users_logged = user_cipher(settings).is_some();
     let users = AclUserManager::load(
-        directory.join("users.json"),
+        config_dir.join("users.json"),
         settings.authentication.clone(),
-        user_cipher(settings).is_some(),
+        are_users_logged,
         Arc::clone(&config_writer),
         Arc::clone(clock),
-        Arc::clone(unlogged),
+        Arc::clone(unlogged_changes),
     )?;
     let request_modes = MessageRequestModeManager::load(
-        directory.join("messageRequestMode.json"),
+        config_dir.join("messageRequestMode.json"),
         Arc::clone(&config_writer),
     )?;
     let offsets = ConsumerOffsetManager::load_newer_file(
-        &directory,
+        &config_dir,
         raw_config.enable_lmq,
         Arc::clone(clock),
     )?;
@@ -1042,15 +1059,18 @@ fn start_config_writer(store: &MessageStore) -> Result<ConfigFileWriter, BrokerS
     }
 }
 
-/// Applies the state log. Its metadata, if it has any, replaces the metadata that was loaded from
-/// the files. But if another program has written the topics or groups file, the tables from the
-/// files are kept.
+/// Applies the state log to `state`.
+///
+/// The metadata tables (topics, groups and users) were loaded from their files before. Normally the
+/// metadata in the log replaces these tables. The tables are kept if the log has no metadata, or if
+/// another program has written the topics file or the groups file.
 fn load_state_log(
     state: &BrokerState,
-    unlogged: Arc<UnloggedMetadataChanges>,
+    unlogged_changes: Arc<UnloggedMetadataChanges>,
     on_damage: OnDamagedStateLog,
 ) -> Result<(), BrokerStartError> {
-    // The log also records how far delayed messages have been delivered.
+    // The state log also records how far delayed messages have been delivered. Pass that progress
+    // on to the two delivery services.
     let schedule = Arc::downgrade(&state.schedule);
     let timers = Arc::downgrade(&state.timers);
     state.state_log.on_progress(Box::new(move |progress| {
@@ -1062,7 +1082,7 @@ fn load_state_log(
         }
     }));
 
-    // `catch_up` applies the log's records. It tolerates a damaged record if `on_damage` says so.
+    // `catch_up` applies the log's new records. With `UseFiles`, a damaged record is only logged.
     let log = &state.state_log;
     let tables = &state.metadata;
     let catch_up = || match log.catch_up() {
@@ -1075,21 +1095,25 @@ fn load_state_log(
 
     let settings = &state.node.settings;
     let is_foreign = |name| config_file::is_foreign(&settings.store_root.join("config").join(name));
-    // Files that another program has written, such as Apache's broker, take precedence over the
-    // log. This does not apply to dledger: Apache's broker cannot have run on a Raft log, and one
-    // member's file must not overrule the log that all members share.
-    if settings.dledger.is_none()
-        && (is_foreign("topics.json")? || is_foreign("subscriptionGroup.json")?)
-    {
-        // Only the metadata tables are newer than the log. Other files, such as the offsets, may be
-        // older. So catch up now, while the tables are not part of the log's state yet. Then
-        // detach, so that the existing records do not replace the tables below.
+    // A file is foreign if another program has written it, such as Apache's broker. Foreign files
+    // take precedence over the log, except with dledger: Apache's broker cannot have run on a Raft
+    // log, and one member's file must not overrule the log that all members share.
+    let files_take_precedence = settings.dledger.is_none()
+        && (is_foreign("topics.json")? || is_foreign("subscriptionGroup.json")?);
+    if files_take_precedence {
+        // Only the metadata tables are known to be newer than the log. The rest of the state, such
+        // as the offsets, may be older, so apply the log to it. This leaves the tables alone,
+        // because they are included only below.
         catch_up()?;
-        log.detach(log.end_offset(), || {});
+
+        // Detach the state from the log, so that the second `catch_up` does not replace the tables
+        // by the existing records.
+        let keep_state = || {};
+        log.detach(log.end_offset(), keep_state);
     }
 
-    // Make the tables part of the log's state, and apply the log to them.
-    let other_credentials = settings
+    // From here on, the log's records also apply to the metadata tables.
+    let alternate_credentials = settings
         .authentication
         .alternate_inner_credentials
         .as_deref();
@@ -1097,15 +1121,16 @@ fn load_state_log(
         topics: Arc::clone(&tables.topics),
         groups: Arc::clone(&tables.groups),
         users: Arc::clone(&tables.users),
-        changes_pending_state_log: unlogged,
+        changes_pending_state_log: unlogged_changes,
         user_cipher: user_cipher(settings),
-        alternate_user_cipher: other_credentials.and_then(AclUserRecordCipher::new),
+        alternate_user_cipher: alternate_credentials.and_then(AclUserRecordCipher::new),
     });
     catch_up()?;
 
     if !log.is_attached() {
-        // The state is detached from the log. Save the offsets now: their file records the current
-        // end of the log, so that a later start can tell which snapshots are newer than the file.
+        // The state is detached, which means that it is not derived from the log. Save the offsets
+        // now. Their file records the current end of the log, so a later start can tell which
+        // snapshots in the log are newer than the file.
         state
             .metadata
             .offsets
@@ -1132,20 +1157,28 @@ struct RemotingPort {
 }
 
 impl ClientPortListeners {
-    /// Binds the remoting and gRPC ports, and those of each external listener. `listenPort` is
-    /// always bound; any other port is disabled if it is 0.
+    /// Binds the broker's own remoting and gRPC ports, and the ports of each external listener.
+    /// `listenPort` is always bound; any other port is disabled if it is 0.
     fn bind(settings: &BrokerSettings) -> Result<Self, BrokerStartError> {
-        let raw = &settings.raw_config;
+        let raw_config = &settings.raw_config;
         let address_of = |port| SocketAddr::new(settings.bind_address, port);
 
         let mut remoting = Vec::new();
-        let main_address = bind_remoting(address_of(raw.listen_port), None, &mut remoting)?;
+        // On the broker's own port, `tls.server.mode` decides whether TLS is required.
+        let requires_tls = None;
+        let main_address = bind_remoting(
+            address_of(raw_config.listen_port),
+            requires_tls,
+            &mut remoting,
+        )?;
         let mut grpc = Vec::new();
-        if raw.grpc_server_port != 0 {
-            grpc.push((bind(address_of(raw.grpc_server_port))?.0, None));
+        if raw_config.grpc_server_port != 0 {
+            let (listener, _) = bind(address_of(raw_config.grpc_server_port))?;
+            let external_listener = None;
+            grpc.push((listener, external_listener));
         }
 
-        for external in &raw.external_listeners.0 {
+        for external in &raw_config.external_listeners.0 {
             if external.port != 0 {
                 bind_remoting(
                     address_of(external.port),
@@ -1156,17 +1189,15 @@ impl ClientPortListeners {
             if external.grpc_port == 0 {
                 continue;
             }
-            if raw.grpc_server_port == 0 {
+            if raw_config.grpc_server_port == 0 {
                 return Err(BrokerStartError::Config(config::broker::ConfigError::Refused {
                     key: "externalListeners",
                     value: external.to_string(),
                     reason: "grpcPort needs grpcServerPort, by which brokers find each other's external addresses".to_owned(),
                 }));
             }
-            grpc.push((
-                bind(address_of(external.grpc_port))?.0,
-                Some(external.clone()),
-            ));
+            let (listener, _) = bind(address_of(external.grpc_port))?;
+            grpc.push((listener, Some(external.clone())));
         }
 
         Ok(Self {
@@ -1203,28 +1234,32 @@ fn bind_remoting(
     Ok(local_address)
 }
 
-/// Reads `plain_acl.yml`. Returns the manager of its accounts if they are in force, and the users
-/// to create from the accounts if they are being migrated.
+/// Reads the accounts in `plain_acl.yml`. Returns two things:
+/// - the manager of the accounts, if the broker checks requests against them;
+/// - the users to create from the accounts, if the accounts are being migrated.
 ///
-/// Also warns of access control settings that protect less than they seem to, and fails if they
-/// would silently drop the file's permissions.
+/// Also warns of access control settings that protect less than they seem to. Fails if the settings
+/// would ignore the file's permissions without checking any other permissions.
 fn load_accounts(
     settings: &BrokerSettings,
     tls: &TlsContext,
 ) -> Result<(Option<Arc<PlainAclManager>>, Vec<AclUser>), BrokerStartError> {
-    let raw = &settings.raw_config;
-    if (raw.acl_enable || raw.authentication_enabled) && !tls.is_mutual() {
+    let raw_config = &settings.raw_config;
+    if (raw_config.acl_enable || raw_config.authentication_enabled) && !tls.is_mutual() {
         tracing::warn!(
             "access control is on, but servers do not verify each other, so it protects little: set tls.enable, tls.client.authServer and tls.server.authPeers (docs/security.md)"
         );
     }
 
-    // If both ACL versions are enabled, the users of RocketMQ 5.3 apply and the file is ignored.
-    // Unless authorization is enabled too, no permissions would be checked at all.
-    let is_plain_acl_ignored =
-        raw.acl_enable && !raw.uses_plain_acl() && !raw.migrate_auth_from_v1_enabled;
+    // If both the plain ACL and the authentication of RocketMQ 5.3 are enabled, the plain ACL is
+    // ignored. Permissions are then checked only if the authorization of 5.3 is enabled too.
+    let is_plain_acl_ignored = raw_config.acl_enable
+        && !raw_config.uses_plain_acl()
+        && !raw_config.migrate_auth_from_v1_enabled;
     if is_plain_acl_ignored {
-        if !raw.authorization_enabled && !plain::raw_accounts(&settings.acl_dir())?.is_empty() {
+        if !raw_config.authorization_enabled
+            && !plain::raw_accounts(&settings.acl_dir())?.is_empty()
+        {
             return Err(BrokerStartError::Config(config::broker::ConfigError::Refused {
                 key: "aclEnable",
                 value: "true".to_owned(),
@@ -1236,17 +1271,17 @@ fn load_accounts(
         );
     }
 
-    let acl = if raw.uses_plain_acl() {
+    let acl = if raw_config.uses_plain_acl() {
         Some(Arc::new(PlainAclManager::open(&settings.acl_dir())?))
     } else {
         None
     };
-    let migrated = if settings.raw_config.migrate_auth_from_v1_enabled {
+    let users_to_migrate = if settings.raw_config.migrate_auth_from_v1_enabled {
         migrated_users(&settings.acl_dir())?
     } else {
         Vec::new()
     };
-    Ok((acl, migrated))
+    Ok((acl, users_to_migrate))
 }
 
 /// Starts the HTTP server for health probes and metrics, unless `httpPort` is 0.

@@ -69,10 +69,10 @@ struct BrokerArgs {
 
 /// Runs the broker until SIGTERM or SIGINT. `args` begins with the program's name.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let parsed = jvm_args::read(args, installation::variable);
-    let launcher_args = match parsed
-        .and_then(|launcher_args| launcher_args.expect_script(&["mqbroker", "mqproxy"]))
-    {
+    // Separate the Java-style launcher arguments from the broker's own options.
+    let parsed = jvm_args::read(args, installation::variable)
+        .and_then(|launcher_args| launcher_args.expect_script(&["mqbroker", "mqproxy"]));
+    let launcher_args = match parsed {
         Ok(launcher_args) => launcher_args,
         Err(error) => return failed(&error.into()),
     };
@@ -80,6 +80,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(options) => options,
         Err(error) => {
             let _ = error.print();
+
+            // clap also returns `--help` and `--version` as errors, but prints them to stdout.
             return if error.use_stderr() {
                 ExitCode::from(EXIT_USAGE)
             } else {
@@ -126,13 +128,14 @@ pub fn init_logging() {
         .try_init();
 }
 
-/// Loads the configuration. Later sources take precedence: the defaults as changed by
-/// `set_defaults`, `NAMESRV_ADDR`, the broker's file, the proxy's file, system properties, the
-/// environment, and `-n`.
+/// Loads the configuration. Returns it with the hash of the broker's file and the warnings about
+/// that file's keys.
 ///
-/// `sample_keys` stand in for the broker's file if `-c` named a sample file of Apache's image.
+/// Later sources take precedence: the defaults as changed by `set_defaults`, `NAMESRV_ADDR`, the
+/// broker's file, the proxy's file, system properties, the environment, and `-n`.
 ///
-/// Also returns the hash of the file and the warnings about its keys.
+/// `-c` may name a sample file of Apache's image that does not exist here. `sample_keys` then has
+/// the keys and values of that sample, and takes the place of the broker's file.
 fn load(
     options: &BrokerArgs,
     launcher_args: &LauncherArgs,
@@ -140,19 +143,20 @@ fn load(
     sample_keys: &[(&str, &str)],
     set_defaults: impl FnOnce(&mut BrokerConfig),
 ) -> Result<(BrokerConfig, String, Vec<BrokerConfigWarning>), config::broker::ConfigError> {
-    let properties = &launcher_args.properties;
+    let system_properties = &launcher_args.properties;
     let mut config = BrokerConfig {
+        // Port 0 disables gRPC.
         grpc_server_port: if launcher_args.is_proxy_enabled {
             DEFAULT_GRPC_PORT
         } else {
             0
         },
-        store_path_root_dir: config::broker::default_store_path(properties.variable("HOME")),
+        store_path_root_dir: config::broker::default_store_path(system_properties.variable("HOME")),
         ..BrokerConfig::default()
     };
     set_defaults(&mut config);
 
-    if let Some(address) = properties.variable("NAMESRV_ADDR") {
+    if let Some(address) = system_properties.variable("NAMESRV_ADDR") {
         config.set(
             ConfigValueOrigin::Environment("NAMESRV_ADDR".to_owned()),
             "namesrvAddr",
@@ -163,28 +167,29 @@ fn load(
         config.set(ConfigValueOrigin::Flag("-c"), key, value)?;
     }
 
-    let mut hash = String::new();
+    let mut file_hash = String::new();
     let mut warnings = Vec::new();
     if let Some(path) = &options.config {
         let bytes = std::fs::read(path).map_err(|source| config::broker::ConfigError::Read {
             path: path.clone(),
             source,
         })?;
-        hash = config::properties::config_hash(&bytes);
+        file_hash = config::properties::config_hash(&bytes);
         warnings = config.apply_file(path, &bytes)?;
     }
     proxy.apply(&mut config)?;
 
-    // System properties give the disk ratios as fractions, but the keys take percentages. A value
-    // that is not a number is passed on unchanged, so that `set` rejects it.
-    for (name, key) in DISK_RATIOS {
-        if let Some(fraction) = properties.get(name) {
+    // System properties give the disk ratios as fractions, but the configuration keys take
+    // percentages. A value that is not a number is passed on unchanged, so that `config.set`
+    // rejects it.
+    for (property_name, config_key) in DISK_RATIOS {
+        if let Some(fraction) = system_properties.get(property_name) {
             let percent = fraction
                 .parse()
                 .map(|value: f64| format!("{:.0}", value * 100.0));
             config.set(
-                ConfigValueOrigin::Flag(name),
-                key,
+                ConfigValueOrigin::Flag(property_name),
+                config_key,
                 percent.as_deref().unwrap_or(fraction),
             )?;
         }
@@ -194,7 +199,7 @@ fn load(
     if let Some(addresses) = &options.namesrv {
         config.set(ConfigValueOrigin::Flag("-n"), "namesrvAddr", addresses)?;
     }
-    Ok((config, hash, warnings))
+    Ok((config, file_hash, warnings))
 }
 
 /// Returns where a key was set: in the environment or in the file. `None` if in neither.
@@ -209,7 +214,7 @@ fn key_source(key: &str, options: &BrokerArgs) -> Option<ConfigValueOrigin> {
 }
 
 /// Adds to a configuration error where the rejected value was set, if that is known.
-fn with_source(error: config::broker::ConfigError, options: &BrokerArgs) -> anyhow::Error {
+fn with_key_source(error: config::broker::ConfigError, options: &BrokerArgs) -> anyhow::Error {
     let config::broker::ConfigError::Refused { key, .. } = &error else {
         return error.into();
     };
@@ -280,35 +285,44 @@ fn take_sample_config(options: &mut BrokerArgs) -> Vec<(&'static str, &'static s
     keys.into()
 }
 
-/// Logs where the store is, and warns if it would be lost with the container.
+/// Logs where the store is. In a container, warns if the store would be lost when the container is
+/// removed.
 ///
 /// # Errors
 ///
 /// Fails if the current user may not write to the store.
 pub fn check_store(settings: &BrokerSettings) -> Result<(), UnwritablePath> {
-    let root = storage::absolute(&settings.store_root);
-    let log = settings
+    let store_root = storage::absolute(&settings.store_root);
+    let commit_log_dir = settings
         .commit_log_path
         .as_deref()
-        .map_or_else(|| root.join("commitlog"), storage::absolute);
+        .map_or_else(|| store_root.join("commitlog"), storage::absolute);
 
-    // Check `config` and `lock` as well, because an earlier start as root may have left files that
-    // the current user cannot write.
-    for path in [&root, &log, &root.join("config"), &root.join("lock")] {
+    // Check the `config` directory and the `lock` file as well. An earlier start as the root user
+    // may have created them, so that the current user cannot write to them.
+    for path in [
+        &store_root,
+        &commit_log_dir,
+        &store_root.join("config"),
+        &store_root.join("lock"),
+    ] {
         storage::check_writable(path)?;
     }
-    tracing::info!("the store is in {}", root.display());
+    tracing::info!("the store is in {}", store_root.display());
 
     // In a container, warn if no volume covers the store or the commit log.
     let Some(mounts) = Mounts::of_container() else {
         return Ok(());
     };
-    if let Some(unmounted_path) = [&root, &log].into_iter().find(|path| !mounts.covers(path)) {
-        let remedy = match mounts.unused_store_volume(&root) {
-            Some(volume) if *unmounted_path == root => format!(
+    if let Some(unmounted_path) = [&store_root, &commit_log_dir]
+        .into_iter()
+        .find(|path| !mounts.covers(path))
+    {
+        let remedy = match mounts.unused_store_volume(&store_root) {
+            Some(volume) if *unmounted_path == store_root => format!(
                 "The volume at {0} is not used: mount it at {1}, or set storePathRootDir={0}",
                 volume.display(),
-                root.display()
+                store_root.display()
             ),
             _ => "To keep them, mount a volume there".to_owned(),
         };
@@ -320,7 +334,8 @@ pub fn check_store(settings: &BrokerSettings) -> Result<(), UnwritablePath> {
     Ok(())
 }
 
-/// Builds the broker's settings from all sources, and prints the warnings about them.
+/// Builds the broker's settings from the command line, the environment and the configuration files.
+/// Prints any warnings about the configuration.
 fn settings(
     options: &mut BrokerArgs,
     launcher_args: &LauncherArgs,
@@ -328,17 +343,21 @@ fn settings(
 ) -> anyhow::Result<BrokerSettings> {
     let proxy = ProxyConfig::load(launcher_args)?;
 
-    // Find the broker's file. Without `-c`, the proxy's configuration may name it.
+    // Find the broker's configuration file. Without `-c`, the proxy's configuration may name it.
     options.config = options
         .config
         .take()
         .or_else(|| proxy.broker_config_path.clone())
         .map(installation::resolve);
+
+    // `-c` may name a sample file of Apache's image that does not exist here. The keys of that
+    // sample are then used in place of the file.
     let sample_keys = take_sample_config(options);
 
     let options = &*options;
-    let (config, hash, warnings) = load(options, launcher_args, &proxy, &sample_keys, set_defaults)
-        .map_err(|error| with_source(error, options))?;
+    let (config, config_file_hash, warnings) =
+        load(options, launcher_args, &proxy, &sample_keys, set_defaults)
+            .map_err(|error| with_key_source(error, options))?;
     check_properties(&launcher_args.properties, &config)?;
     proxy.check(&config)?;
 
@@ -352,14 +371,15 @@ fn settings(
         eprintln!("warning: {warning}");
     }
 
-    let mut settings = BrokerSettings::new(config).map_err(|error| with_source(error, options))?;
+    let mut settings =
+        BrokerSettings::new(config).map_err(|error| with_key_source(error, options))?;
 
-    // To print the keys, the settings that are added below are not needed.
+    // The print options only show the configuration keys, so they do not need the settings below.
     if options.print || options.print_important {
         return Ok(settings);
     }
 
-    settings.config_file_hash = hash;
+    settings.config_file_hash = config_file_hash;
     settings.tls_options = launcher_args.properties.tls();
     proxy.apply_certificate(&mut settings)?;
     settings.rocketmq_home = launcher_args.properties.variable("ROCKETMQ_HOME");
@@ -432,12 +452,13 @@ pub fn runtime(settings: &BrokerSettings) -> anyhow::Result<tokio::runtime::Runt
         .context("cannot start threads")
 }
 
-/// Starts the broker, prints the boot lines once it serves, and shuts it down on SIGTERM or SIGINT.
+/// Starts the broker, and shuts it down on SIGTERM or SIGINT. Once the broker serves requests,
+/// prints the startup message that upstream's broker prints.
 async fn serve(settings: BrokerSettings, has_proxy: bool) -> anyhow::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
 
-    // Listen for signals before the long part of the start, so that an early signal also leads to
-    // an orderly stop.
+    // Install the signal handlers before the broker starts, which may take long. A signal during
+    // the start then also leads to an orderly stop.
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
 
@@ -447,14 +468,15 @@ async fn serve(settings: BrokerSettings, has_proxy: bool) -> anyhow::Result<()> 
         _ = interrupt.recv() => return Ok(()),
     };
     let broker = started?;
-    serve_health_check(&broker, None);
+    let embedded_name_server = None;
+    serve_health_check(&broker, embedded_name_server);
 
     // `announce` never completes, so only a signal ends the `select!` below.
     let announce = async {
         wait_until_serving(&broker).await;
         println!("{}", boot_line(&broker));
         if has_proxy {
-            // Scripts wait for this line of upstream's proxy, too.
+            // Upstream's proxy prints this line, and scripts wait for it.
             println!("rocketmq-proxy startup successfully");
         }
         std::future::pending::<()>().await;
@@ -516,7 +538,8 @@ pub fn boot_line(broker: &Broker) -> String {
     line
 }
 
-/// All keys as Markdown: the output of `--keys` and the content of `docs/broker-keys.md`.
+/// Returns the reference of all configuration keys as Markdown. It is the output of `--keys` and
+/// the content of `docs/broker-keys.md`.
 pub fn key_table() -> String {
     use std::fmt::Write as _;
     let defaults = BrokerConfig::default();

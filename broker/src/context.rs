@@ -42,7 +42,7 @@ impl BrokerContext {
         self.state.node.settings.raw_config.enable_namespace_v2
     }
 
-    /// Whether the broker serves clients; the error says why not.
+    /// Checks that the broker is ready to serve clients. The error says why it is not.
     pub(crate) fn ready(&self) -> Result<(), HealthProbeFailure> {
         let broker = &self.state;
         match broker.node.phase() {
@@ -59,6 +59,7 @@ impl BrokerContext {
             None => ha::ready(broker).map_err(HealthProbeFailure::new)?,
         }
 
+        // Clients can find the broker only if it is registered with at least one name server.
         let registration = broker.node.registrar.state();
         if registration.registered_servers() > 0 {
             return Ok(());

@@ -17,21 +17,21 @@ use crate::replication::ha::protocol::{
 /// Checks that both directions of the replication stream decode the same whether they arrive whole
 /// or byte by byte.
 pub fn replication_stream(bytes: &[u8]) {
-    let read = |part_bytes: usize| {
+    let decode_in_chunks = |chunk_len: usize| {
         // From the slave to the master: a handshake and offset reports.
         let mut reader = SlaveOffsetReportReader::default();
         let mut reports = Vec::new();
-        for part in bytes.chunks(part_bytes) {
-            reader.feed(part, |report| reports.push(report));
+        for chunk in bytes.chunks(chunk_len) {
+            reader.feed(chunk, |report| reports.push(report));
         }
         let _ = ReplicaHandshake::from_reports(&reports);
 
         // From the master to the slave: log data, collected as pairs of position and byte.
         let mut decoder = HaTransferStreamDecoder::default();
         let mut log = Vec::new();
-        let is_valid = bytes.chunks(part_bytes).all(|mut part| {
+        let is_valid = bytes.chunks(chunk_len).all(|mut chunk| {
             loop {
-                match decoder.next(&mut part) {
+                match decoder.next(&mut chunk) {
                     Ok(Some(HaStreamEvent::Data {
                         position, bytes, ..
                     })) => log.extend((position..).zip(bytes.iter().copied())),
@@ -45,7 +45,9 @@ pub fn replication_stream(bytes: &[u8]) {
         (reports, log, is_valid)
     };
 
-    assert_eq!(read(usize::MAX), read(1));
+    let decoded_whole = decode_in_chunks(usize::MAX);
+    let decoded_byte_by_byte = decode_in_chunks(1);
+    assert_eq!(decoded_whole, decoded_byte_by_byte);
 }
 
 /// Checks that decoding the handshake of a dledger member does not panic.

@@ -24,7 +24,7 @@ const MAX_MISSED_HEARTBEATS: i64 = 2;
 /// Collects the current facts about this broker's health.
 pub(crate) fn report(context: &BrokerContext) -> BrokerHealthReport {
     let broker = &context.state;
-    let failover = ha::member_status(broker);
+    let failover_status = ha::member_status(broker);
     let (known_name_servers, registered_name_servers) = {
         let registration = broker.node.registrar.state();
         (
@@ -37,10 +37,10 @@ pub(crate) fn report(context: &BrokerContext) -> BrokerHealthReport {
         is_master: broker.node.is_master(),
         elects_master: broker.node.elects_master(),
         replicas: replica_counts(context),
-        lacks_controller: failover
+        lacks_controller: failover_status
             .as_ref()
             .is_some_and(|status| !status.has_controller),
-        election_problem: failover.and_then(|status| status.problem),
+        election_problem: failover_status.and_then(|status| status.problem),
         not_writable_reason: broker
             .store
             .writable()
@@ -50,7 +50,8 @@ pub(crate) fn report(context: &BrokerContext) -> BrokerHealthReport {
         exhausted_quotas: exhausted_quotas(broker),
         known_name_servers,
         registered_name_servers,
-        backup_sidecar_port: Some(broker.node.config().backup_sidecar_port).filter(|p| *p != 0),
+        backup_sidecar_port: Some(broker.node.config().backup_sidecar_port)
+            .filter(|port| *port != 0),
     }
 }
 
@@ -62,27 +63,31 @@ pub(crate) fn replica_counts(context: &BrokerContext) -> ReplicaCounts {
     let mut counts = if let Some(group) = context.dledger.get() {
         let members = group.report().members;
         let voters = || members.iter().filter(|member| member.voter);
+
+        // A member is not `sure` while it might lack entries that it acknowledged earlier.
         let is_in_sync = |member: &&DLedgerMember| member.recently_active && member.sure;
         ReplicaCounts::of_raft(voters().count(), voters().filter(is_in_sync).count())
     } else if let Some(status) = ha::member_status(broker) {
         let required = required_replicas(&broker.node.config());
         let group_state = status.state;
-        let is_in_set = |id: &u64| {
+        let is_in_sync_set = |id: &u64| {
             group_state
                 .as_ref()
                 .is_some_and(|state| state.in_sync.contains(id))
         };
 
         // Count the slaves that are in the controller's in-sync set and also respond. The set alone
-        // is not enough: the controller removes an unresponsive member only later, or never if the
-        // group needs it. A slave that has just reconnected may be listed twice.
+        // is not enough, because the controller removes an unresponsive slave from the set only
+        // after a delay, and never if the group needs that slave.
         let mut responsive_slaves: Vec<_> = broker
             .replicas
             .slaves()
             .iter()
             .filter(|slave| is_responsive(broker, slave))
-            .filter_map(|slave| slave.replica_id.filter(is_in_set))
+            .filter_map(|slave| slave.replica_id.filter(is_in_sync_set))
             .collect();
+
+        // A slave that has just reconnected may be listed twice.
         responsive_slaves.sort_unstable();
         responsive_slaves.dedup();
 
@@ -91,7 +96,7 @@ pub(crate) fn replica_counts(context: &BrokerContext) -> ReplicaCounts {
                 .map_or(0, |state| state.members.len())
                 .max(required),
             required,
-            in_sync: 1 + responsive_slaves.len(),
+            in_sync: 1 + responsive_slaves.len(), // The master counts too.
         }
     } else {
         fixed_role_replica_counts(broker)
@@ -108,8 +113,10 @@ fn fixed_role_replica_counts(broker: &BrokerState) -> ReplicaCounts {
     let config = broker.node.config();
     let policy = InSyncReplicaPolicy::new(&config);
 
-    // Only a synchronous master waits for slaves. If the number that it waits for adapts to the
-    // slaves in sync, a send needs only the minimum.
+    // `required` is the number of replicas, including the master, that a send needs. Only a
+    // synchronous master waits for slaves. With `auto_in_sync_replicas` or `needs_all_acks`, the
+    // master waits for fewer slaves when fewer are in sync, so a send needs only the configured
+    // minimum.
     let required = if config.broker_role != BrokerRole::SyncMaster {
         1
     } else if policy.auto_in_sync_replicas || policy.needs_all_acks {
@@ -124,8 +131,8 @@ fn fixed_role_replica_counts(broker: &BrokerState) -> ReplicaCounts {
         .filter(|slave| ha::is_in_sync(broker, slave) && is_responsive(broker, slave))
         .count();
 
-    // `totalReplicas` is 1 unless it is configured. In that case, expect the slaves that have been
-    // connected recently.
+    // `totalReplicas` defaults to 1, which says nothing about the size of the group. With that
+    // value, expect the master and the slaves that have been connected recently.
     let expected = match config.total_replicas {
         ..=1 => 1 + broker.replicas.recent_slave_count(),
         total => total.unsigned_abs() as usize,

@@ -61,9 +61,12 @@ fn set_own_queues(broker: &BrokerState, topic: &Topic, queues: &mut OrderTopicQu
     }
 }
 
-/// Runs rounds until `stop` is cancelled: periodically, on request, and after each role change. A
-/// round fetches the queue counts of the other masters. If this group's queues have changed, it
-/// also announces that to them.
+/// Keeps the queue counts of ordered topics in sync with the other masters, until `stop` is
+/// cancelled.
+///
+/// The work is done in rounds, which run periodically, on request, and after each role change. A
+/// round fetches the queue counts of the other masters. If this group's queues have changed, the
+/// round also announces the change to those masters.
 pub(crate) async fn run(broker: Arc<BrokerState>, stop: CancellationToken) {
     let topics = &broker.metadata.topics;
     let rounds = &topics.order_layout_sync_tracker;
@@ -73,12 +76,15 @@ pub(crate) async fn run(broker: Arc<BrokerState>, stop: CancellationToken) {
         topics.announce_placement();
 
         loop {
-            // A round that has no work still begins and finishes, because callers may be waiting
-            // for it.
+            // `begin` and `finish` are called even if the round has no work, because other tasks may
+            // be waiting for the round. `begin` returns whether there is a change to announce.
             must_announce |= rounds.begin();
-            let is_needed =
-                broker.node.is_master() && (must_announce || topics.has_placed_topics());
-            let has_succeeded = !is_needed || round(&broker, &mut must_announce).await;
+            let has_work = broker.node.is_master() && (must_announce || topics.has_placed_topics());
+            let has_succeeded = if has_work {
+                round(&broker, &mut must_announce).await
+            } else {
+                true
+            };
             rounds.finish();
 
             let pause = if has_succeeded {
@@ -117,18 +123,20 @@ async fn round(broker: &Arc<BrokerState>, must_announce: &mut bool) -> bool {
     is_stored && is_complete
 }
 
-/// Sends GET_ORDER_QUEUES to `masters`, which maps broker group names to addresses. If `announces`
-/// is set, the request also tells them that this group's queues have changed.
+/// Sends GET_ORDER_QUEUES to `masters`, which maps broker group names to addresses. If
+/// `announces_change` is set, the request also tells the masters that this group's queues have
+/// changed.
 ///
-/// Returns the table of each broker group that has provided one, and whether all masters have
-/// responded, even if with an error code.
+/// Returns two values. The first is the table of queue counts of each broker group that has
+/// provided one. The second is whether all masters have responded; a response with an error code
+/// counts too.
 async fn fetch_tables<'a>(
     broker: &BrokerState,
     masters: &'a BTreeMap<String, String>,
-    announces: bool,
+    announces_change: bool,
 ) -> (Vec<(&'a str, OrderQueueCountsByTopic)>, bool) {
     let request = RemotingCommand::request(request_code::GET_ORDER_QUEUES)
-        .with_ext(HAS_CHANGED, announces.to_string());
+        .with_ext(HAS_CHANGED, announces_change.to_string());
     let calls = masters.values().map(|address| {
         broker
             .other_masters_client
@@ -158,15 +166,17 @@ async fn fetch_tables<'a>(
     (tables, have_all_responded)
 }
 
-/// Merges `tables` into the queue counts of each ordered topic, and waits until the changes are
-/// durable. Returns false if the changes could not be stored.
+/// Updates the queue counts of each ordered topic, which say how many queues the topic has in each
+/// broker group. `tables` has the counts that the other masters have reported, each with the name
+/// of the reporting group.
 ///
-/// `is_complete` says whether all masters have responded. If not, topics that have no counts yet
-/// are left without them.
+/// Waits until the changes are durable. Returns false if they could not be stored.
+///
+/// Unless `have_all_responded`, a topic that has no counts yet does not get any.
 async fn store_merged_counts(
     broker: &Arc<BrokerState>,
     tables: &[(&str, OrderQueueCountsByTopic)],
-    is_complete: bool,
+    have_all_responded: bool,
 ) -> bool {
     let own_group = broker.node.name();
     let config = broker.node.config();
@@ -180,8 +190,8 @@ async fn store_merged_counts(
         .collect();
 
     let merge = |topic: &Topic, layout: &OrderTopicQueueLayout| {
-        let initial_counts = || is_complete.then(OrderTopicQueueCounts::default);
-        let mut queues = layout.queue_counts.clone().or_else(initial_counts)?;
+        let initial_counts = || have_all_responded.then(OrderTopicQueueCounts::default);
+        let mut counts = layout.queue_counts.clone().or_else(initial_counts)?;
         let counts_in = |table: &OrderQueueCountsByTopic| {
             table
                 .get(topic.name())?
@@ -194,14 +204,14 @@ async fn store_merged_counts(
                 .map(|(group, table)| (*group, counts_in(table))),
         );
 
-        // If this store was written under another group name, that name is treated as lost too,
-        // unless a group responds to it. Such a group is the one from whose backup this group was
-        // restored.
+        // This store may have been written under another group name. That former name is treated
+        // like a lost group, unless a running group responds under that name. This happens if our
+        // group was restored from a backup of that running group.
         let former_name = topic.former_order_writer(own_group);
         let absent_groups = Vec::from_iter(lost_groups.iter().copied().chain(former_name));
-        queues.merge(&responses, &absent_groups);
-        set_own_queues(broker, topic, &mut queues);
-        Some(queues)
+        counts.merge(&responses, &absent_groups);
+        set_own_queues(broker, topic, &mut counts);
+        Some(counts)
     };
 
     let ack_level = MetadataAckLevel::Durable(broker.log_end());

@@ -54,9 +54,11 @@ impl ProxyConfig {
     /// Finds the proxy's configuration file as upstream's `ConfigurationManager` does, and parses
     /// it. Returns an empty configuration if the command line does not ask for a proxy.
     ///
-    /// A missing file is an error, unless its path ends in `conf/rmq-proxy.json`: upstream's image
-    /// has that file, so existing command lines often name it. A standalone proxy (`mqproxy` in
-    /// cluster mode) is an error too.
+    /// # Errors
+    ///
+    /// - If the file is missing. A path that ends in `conf/rmq-proxy.json` is exempt: upstream's
+    ///   image ships that file, so existing command lines often name it.
+    /// - If the command line asks for a standalone proxy (`mqproxy` in cluster mode).
     pub(crate) fn load(args: &LauncherArgs) -> anyhow::Result<Self> {
         if !args.is_proxy_enabled {
             return Ok(Self::default());
@@ -67,7 +69,8 @@ impl ProxyConfig {
             .find_map(|name| args.properties.variable(name));
         let conf_dir = PathBuf::from(home.unwrap_or_default()).join("conf");
 
-        // The file is named by a command-line option, or else by a system property.
+        // The path comes from the command-line option, or else from the system property, or else is
+        // the default.
         let path = args
             .proxy_config
             .clone()
@@ -75,13 +78,13 @@ impl ProxyConfig {
             .map(container::installation::resolve)
             .unwrap_or_else(|| conf_dir.join("rmq-proxy.json"));
 
-        let keys = read_keys(&path)?;
-        let broker_config_path = match keys["brokerConfigPath"].as_str() {
+        let json = read_keys(&path)?;
+        let broker_config_path = match json["brokerConfigPath"].as_str() {
             Some(configured_path) => Some(configured_path.into()),
             None => Some(conf_dir.join("broker.conf")).filter(|default| default.exists()),
         };
 
-        let mode = args.proxy_mode.as_deref().or(keys["proxyMode"].as_str());
+        let mode = args.proxy_mode.as_deref().or(json["proxyMode"].as_str());
         let is_local_mode = mode.is_some_and(|mode| mode.eq_ignore_ascii_case("local"));
         ensure!(
             args.script != Some("mqproxy") || is_local_mode,
@@ -91,7 +94,7 @@ impl ProxyConfig {
         Ok(Self {
             path,
             conf_dir,
-            json: keys,
+            json,
             broker_config_path,
         })
     }
@@ -130,8 +133,8 @@ impl ProxyConfig {
         })
     }
 
-    /// Makes the broker use the TLS certificate that this file configures. Fails if the broker
-    /// already has a different certificate, because all ports share one.
+    /// Makes the broker use the TLS certificate that the proxy's file configures. Fails if the
+    /// broker already has a different certificate, because all ports must use the same certificate.
     pub(crate) fn apply_certificate(&self, broker: &mut BrokerSettings) -> anyhow::Result<()> {
         // The file configures a certificate only if it explicitly turns off the TLS test mode.
         let has_certificate = self
@@ -145,22 +148,22 @@ impl ProxyConfig {
             self.get(key)
                 .unwrap_or_else(|| self.conf_dir.join(default).display().to_string())
         };
-        let certificate = path_of("tlsCertPath", "tls/rocketmq.crt");
-        let (broker_tls, _) = broker.tls_settings()?;
+        let proxy_certificate_path = path_of("tlsCertPath", "tls/rocketmq.crt");
+        let (broker_tls, _warnings) = broker.tls_settings()?;
         ensure!(
             broker_tls.test_mode
-                || broker_tls.server.certificate == Some(PathBuf::from(&certificate)),
+                || broker_tls.server.certificate == Some(PathBuf::from(&proxy_certificate_path)),
             "{}: tlsCertPath differs from tls.server.certPath, but all ports have one certificate: remove tlsTestModeEnable from this file",
             self.path.display()
         );
 
-        // A broker in test mode has no certificate of its own, so it adopts the proxy's. Otherwise
-        // it already uses the same one.
+        // A broker in TLS test mode has no certificate of its own, so it adopts the proxy's
+        // certificate. Any other broker already uses that certificate, as checked above.
         if broker_tls.test_mode {
             broker.tls_options.extend(
                 [
                     ("tls.test.mode.enable", "false".to_owned()),
-                    ("tls.server.certPath", certificate),
+                    ("tls.server.certPath", proxy_certificate_path),
                     (
                         "tls.server.keyPath",
                         path_of("tlsKeyPath", "tls/rocketmq.key"),
@@ -176,8 +179,9 @@ impl ProxyConfig {
         Ok(())
     }
 
-    /// Fails if the file enables authentication or authorization, but the broker's configuration
-    /// does not. Only the broker's keys take effect, so the broker would silently run unprotected.
+    /// Fails if the proxy's file enables authentication or authorization, but the broker's
+    /// configuration does not. These keys have no effect in the proxy's file, so the broker would
+    /// silently run unprotected.
     pub(crate) fn check(&self, broker: &BrokerConfig) -> anyhow::Result<()> {
         let path = self.path.display();
         let is_requested = |key| {
@@ -185,27 +189,31 @@ impl ProxyConfig {
                 .is_some_and(|value| value.eq_ignore_ascii_case("true"))
         };
 
-        let authenticates = broker.acl_enable || broker.authentication_enabled;
-        let authorizes = broker.uses_plain_acl() || broker.authorization_enabled;
+        let broker_authenticates = broker.acl_enable || broker.authentication_enabled;
+        let broker_authorizes = broker.uses_plain_acl() || broker.authorization_enabled;
 
-        // The broker's key that replaces the proxy's `enableACL` depends on whether the broker uses
-        // the users of ACL 2.0 or `plain_acl.yml`.
-        let acl_key = if broker.authentication_enabled {
+        // The error message names the key to set in `broker.conf`. For the proxy's `enableACL`,
+        // that key is `authorizationEnabled` if the broker uses ACL 2.0, and otherwise `aclEnable`.
+        let broker_acl_key = if broker.authentication_enabled {
             "authorizationEnabled"
         } else {
             "aclEnable"
         };
 
-        // Each row has a key of the proxy's file, the key of `broker.conf` that replaces it, and
+        // Each tuple is: the key in the proxy's file, the equivalent key in `broker.conf`, and
         // whether the broker enforces that protection.
         let protections = [
-            ("enableACL", acl_key, authorizes),
+            ("enableACL", broker_acl_key, broker_authorizes),
             (
                 "authenticationEnabled",
                 "authenticationEnabled",
-                authenticates,
+                broker_authenticates,
             ),
-            ("authorizationEnabled", "authorizationEnabled", authorizes),
+            (
+                "authorizationEnabled",
+                "authorizationEnabled",
+                broker_authorizes,
+            ),
         ];
         for (key, broker_key, is_enforced) in protections {
             ensure!(

@@ -328,10 +328,10 @@ impl RegistrationWorker {
     async fn run(mut self, mut commands: mpsc::UnboundedReceiver<NamesrvRegistrarCommand>) {
         let mut next_lookup = Instant::now();
         let mut next_heartbeat = Instant::now();
-        let Some(mut roles) = self.broker.upgrade().map(|b| b.node.role.subscribe()) else {
+        let Some(mut role_watch) = self.broker.upgrade().map(|b| b.node.role.subscribe()) else {
             return;
         };
-        let mut current_key = registration_key(&roles.borrow_and_update());
+        let mut current_id_and_term = registration_key(&role_watch.borrow_and_update());
 
         loop {
             let Some(broker) = self.broker.upgrade() else {
@@ -339,7 +339,7 @@ impl RegistrationWorker {
             };
             self.run_due_work(&broker, &mut next_lookup, &mut next_heartbeat)
                 .await;
-            // Waiting must not keep the broker alive.
+            // Release the strong reference, so that the wait below does not keep the broker alive.
             drop(broker);
 
             // Sleep until the next lookup, heartbeat or registration is due, or until an event
@@ -359,12 +359,13 @@ impl RegistrationWorker {
                         return;
                     }
                 }
-                Ok(()) = roles.changed() => {
-                    // Only a new broker id, or a new term of a master, needs a new registration.
-                    let new_key = registration_key(&roles.borrow_and_update());
-                    if new_key != current_key {
-                        current_key = new_key;
-                        let (broker_id, _) = new_key;
+                Ok(()) = role_watch.changed() => {
+                    // A role change needs a new registration only if the broker id has changed, or
+                    // if this broker is the master in a new term.
+                    let new_id_and_term = registration_key(&role_watch.borrow_and_update());
+                    if new_id_and_term != current_id_and_term {
+                        current_id_and_term = new_id_and_term;
+                        let (broker_id, _) = new_id_and_term;
                         self.handle_role_change(broker_id).await;
                     }
                 }
@@ -446,12 +447,13 @@ impl RegistrationWorker {
                 self.publish_status();
             }
 
-            // Create an automatically created topic on the other masters too.
+            // This broker has created a topic automatically. Create the topic on the other masters
+            // too.
             NamesrvRegistrarCommand::Spread(topic) => {
                 if broker.node.config().auto_create_topic_on_all_masters {
-                    let servers = self.servers.keys().copied().collect();
+                    let name_servers = self.servers.keys().copied().collect();
                     let client = self.client.clone();
-                    runtime::task::spawn(propagate_topic(client, servers, broker, topic));
+                    runtime::task::spawn(propagate_topic(client, name_servers, broker, topic));
                 }
             }
             NamesrvRegistrarCommand::Stop(reply) => {
@@ -466,14 +468,14 @@ impl RegistrationWorker {
         ControlFlow::Continue(())
     }
 
-    /// Resolves the names in `namesrvAddr`, and updates the set of name servers.
+    /// Resolves the host names in `namesrvAddr`, and updates the set of name servers.
     async fn resolve_name_servers(&mut self) {
         let names = resolver::addresses(&self.namesrv_addr);
         if names.is_empty() {
             self.warn_without_name_server();
         }
 
-        // Look up all names concurrently, so that a slow one does not delay the others.
+        // Look up all names concurrently, so that a slow lookup does not delay the others.
         let mut lookups = JoinSet::new();
         for name in names.clone() {
             let resolver = self.resolver.clone();
@@ -489,6 +491,7 @@ impl RegistrationWorker {
         }
         let results = lookups.join_all().await;
 
+        // Map each resolved address to the name that it came from, and report the failed lookups.
         let now = Instant::now();
         let mut names_by_address = BTreeMap::new();
         for (name, result) in results {
@@ -537,25 +540,27 @@ impl RegistrationWorker {
         }
     }
 
-    /// Adds the name servers that the configured `names` have resolved to, and removes obsolete
-    /// ones. `names_by_address` has each resolved address with the name that it came from.
+    /// Updates the set of name servers after the configured `names` were looked up: adds new
+    /// addresses, and removes obsolete ones. `names_by_address` maps each resolved address to the
+    /// name that it came from.
     fn update_servers(
         &mut self,
         names: &[String],
         names_by_address: BTreeMap<SocketAddr, String>,
         now: Instant,
     ) {
-        let is_nothing_resolved = names_by_address.is_empty();
+        let have_all_lookups_failed = names_by_address.is_empty();
         self.servers.retain(|address, server| {
             if let Some(name) = names_by_address.get(address) {
                 server.configured_address.clone_from(name);
                 return true;
             }
 
-            // No name resolved to this address, but a lookup may fail temporarily. So a name server
-            // whose name is still configured is kept if it is connected, or if all lookups failed.
+            // No name resolved to this address, but the cause may be a temporary DNS failure. So if
+            // the name server's name is still configured, keep the name server in two cases: all
+            // lookups have failed, or this broker is still registered with it.
             let is_configured = names.contains(&server.configured_address);
-            let is_kept = is_configured && (is_nothing_resolved || server.is_registered());
+            let is_kept = is_configured && (have_all_lookups_failed || server.is_registered());
             if !is_kept {
                 tracing::info!("no longer using the name server {address}");
                 // Closing the connection makes the name server remove this broker.
@@ -590,10 +595,11 @@ impl RegistrationWorker {
     }
 
     /// If this broker has just stopped being master, waits until the name servers show its
-    /// successor.
+    /// successor, the new master.
     ///
-    /// The former master stays in the routes until then, because it can forward requests. A client
-    /// that found no master would keep that route for 30 s.
+    /// During the wait, the routes still list this broker as the master, and this broker forwards
+    /// requests to its successor. That is better than a route without a master, which a client
+    /// would cache for 30 s.
     ///
     /// The wait ends early if this broker knows no master to forward to, is shutting down, or
     /// becomes master again. It lasts at most [`SUCCESSOR_TIMEOUT`].
@@ -609,10 +615,10 @@ impl RegistrationWorker {
         for (address, _) in self.servers.iter().filter(|(_, s)| s.is_registered()) {
             let client = self.client.clone();
             let address = address.to_string();
-            let name = broker.node.name().to_owned();
+            let broker_name = broker.node.name().to_owned();
             let own_address = broker.node.address();
             runtime::task::spawn_in(&mut successor_polls, async move {
-                while master_at(&client, &address, &name, election_timeout)
+                while master_at(&client, &address, &broker_name, election_timeout)
                     .await
                     .as_ref()
                     == Some(&own_address)
@@ -624,8 +630,9 @@ impl RegistrationWorker {
 
         let mut roles = broker.node.role.subscribe();
         let cannot_forward = async {
-            // Allow time for two elections, because a successor that fails at once is replaced
-            // after one timeout. After that, give up as soon as no master is known.
+            // Allow time for two elections, because the first successor may fail at once, and is
+            // then replaced after another election timeout. After that time, stop waiting as soon
+            // as no master is known.
             tokio::time::sleep(2 * election_timeout).await;
             let mut roles = broker.node.role.subscribe();
             let _ = roles.wait_for(|role| role.master.address.is_none()).await;
@@ -659,8 +666,8 @@ impl RegistrationWorker {
         let now = Instant::now();
         let role = broker.node.role.current();
 
-        // A broker without a role does not register. Postpone the registrations, so that the main
-        // loop sleeps.
+        // A broker without a role does not register. Postpone the registrations, because the main
+        // loop would spin while they are due.
         if role.role == ReplicaRole::Undecided {
             let retry_at = now + MAX_RETRY_DELAY;
             for server in self.servers.values_mut() {
@@ -673,7 +680,7 @@ impl RegistrationWorker {
             !server.is_registration_in_flight && server.next_registration_at <= now
         };
 
-        // A former master registers only after `await_successor` has waited for its successor.
+        // A former master must wait until the new master has registered (see `await_successor`).
         if !self.servers.values().any(is_due) || self.is_former_master(&role) {
             return;
         }
@@ -685,9 +692,10 @@ impl RegistrationWorker {
             TopicSelection::All,
             self.last_topic_change_seq,
         );
-        // Only a master that is not elected may skip a registration whose topics the name server
-        // already has. A slave needs the response, which contains its master's address. An elected
-        // master must register because a deposed master may have overwritten its registration.
+        // If a name server already has the current topics, a master with a fixed role may skip the
+        // registration. A slave may not, because it needs the master's address from the response.
+        // An elected master may not either, because a deposed master may have overwritten its entry
+        // in the name server.
         let may_skip_registration = !broker.node.config().force_register
             && role.role == ReplicaRole::Master
             && !broker.node.elects_master();
@@ -699,8 +707,9 @@ impl RegistrationWorker {
             server.is_registration_in_flight = true;
             server.changed_topics.clear();
 
-            // A name server that knows this broker may already have the topic table. Ask it first
-            // if that can save sending a large table, or the whole registration.
+            // A name server that knows this broker may already have the current topic table. Ask
+            // for its version first, if the answer can save sending a large table or can save the
+            // whole registration.
             let knows_broker =
                 server.is_registered() && server.registered_broker_id == role.broker_id;
             let version_check = if knows_broker && registration.needs_several_frames() {
@@ -740,8 +749,9 @@ impl RegistrationWorker {
         period
     }
 
-    /// Registers changed topics with every name server that already has the complete table. A name
-    /// server with a registration in flight gets the topics after that one has finished.
+    /// Sends changed topics to every name server that already has the complete topic table. If a
+    /// registration with a name server is in flight, the topics are sent after that registration
+    /// has finished.
     fn register_topics(&mut self, broker: &Arc<BrokerState>, topics: &[String]) {
         let role = broker.node.role.current();
         if role.role == ReplicaRole::Undecided {
@@ -755,14 +765,16 @@ impl RegistrationWorker {
             self.last_topic_change_seq,
         );
 
-        // Fall back to a complete registration if the topics have been deleted meanwhile, or if
-        // this broker must first wait for its successor.
+        // Schedule a complete registration instead in two cases: the changed topics have all been
+        // deleted meanwhile, or this broker is a former master, which must wait until the new
+        // master has registered.
         if registration.topics.is_empty() || self.is_former_master(&role) {
             return self.make_all_due();
         }
 
-        // Name servers with which the broker is not registered are skipped. They get the complete
-        // table soon, and would refuse a first registration that has only one topic.
+        // Skip the name servers with which this broker is not registered. They get the complete
+        // table soon. Besides, a name server refuses a broker's first registration if it has only
+        // one topic.
         for (&address, server) in &mut self.servers {
             if server.is_registration_in_flight {
                 server.changed_topics.extend(topics.iter().cloned());
@@ -779,7 +791,8 @@ impl RegistrationWorker {
         }
     }
 
-    /// Sends a name server the topics that changed while the last registration was in flight.
+    /// Sends the name server at `address` the topics that changed while the previous registration
+    /// with that name server was in flight.
     fn register_deferred_topics(&mut self, broker: &BrokerState, address: SocketAddr) {
         let role = broker.node.role.current();
         let is_former_master = self.is_former_master(&role);
@@ -800,8 +813,9 @@ impl RegistrationWorker {
             self.last_topic_change_seq,
         );
 
-        // Fall back to a complete registration if the topics have been deleted meanwhile, or if
-        // this broker must first wait for its successor.
+        // Schedule a complete registration instead in two cases: the changed topics have all been
+        // deleted meanwhile, or this broker is a former master, which must wait until the new
+        // master has registered.
         if registration.topics.is_empty() || is_former_master {
             server.next_registration_at = Instant::now();
             return;
@@ -817,14 +831,15 @@ impl RegistrationWorker {
         runtime::task::spawn_in(&mut self.in_flight_registrations, call);
     }
 
-    /// Handles a finished registration: updates the state of its name server, schedules the next
-    /// registration, and applies the master's address and the order topics from the response.
+    /// Handles a finished registration with one name server: records the result, and schedules the
+    /// next registration. From the response, a slave learns its master's address, and a master
+    /// learns which topics are ordered.
     fn handle_outcome(&mut self, broker: &BrokerState, outcome: RegistrationOutcome) {
         let period = registration_period(broker);
         let RegistrationOutcome {
             address,
             last_topic_change_seq,
-            broker_id,
+            broker_id: registered_broker_id,
             result,
         } = outcome;
         let Some(server) = self.servers.get_mut(&address) else {
@@ -846,7 +861,7 @@ impl RegistrationWorker {
         server.mark_registered(
             address,
             response.connection,
-            broker_id,
+            registered_broker_id,
             last_topic_change_seq,
         );
 
@@ -856,9 +871,10 @@ impl RegistrationWorker {
             server.last_reported_master = Some((now, master));
         }
 
-        // Register again at once if a complete registration was requested, or the role changed,
-        // while this one was in flight. A slave without a master asks again soon.
-        let is_stale = server.must_register_again || broker_id != role.broker_id;
+        // The finished registration is stale if, while it was in flight, a complete registration
+        // was requested or the broker id changed. In that case, register again at once. A slave
+        // that does not know its master registers again soon, to get the master's address.
+        let is_stale = server.must_register_again || registered_broker_id != role.broker_id;
         server.must_register_again = false;
         server.next_registration_at = if is_stale {
             now
@@ -881,8 +897,8 @@ impl RegistrationWorker {
             .store(true, Ordering::Release);
         self.learn_master(broker);
 
-        // If this registration was stale, the complete one that follows includes the changed
-        // topics.
+        // Send the topics that changed while the registration was in flight. After a stale
+        // registration that is unnecessary, because a complete registration follows at once.
         if !is_stale {
             self.register_deferred_topics(broker, address);
         }
@@ -948,13 +964,15 @@ impl RegistrationWorker {
         }
     }
 
-    /// Unregisters from every name server, with the broker id under which it has registered this
-    /// broker.
+    /// Unregisters this broker from every name server.
     ///
-    /// A name server of 4.x removes whichever broker has that id. In a dledger group, another
-    /// member may be the master by now and have id 0. So a former master first registers with its
-    /// own member id, which releases id 0 only if that still has this broker's address. It then
-    /// unregisters the member id.
+    /// A request to unregister names a broker id, and a 4.x name server removes whichever broker
+    /// has that id. That is dangerous for the former master of a dledger group, which is registered
+    /// with id 0: the new master may have id 0 by now.
+    ///
+    /// So a former master first registers again, with its member id as the broker id. The name
+    /// server then removes the entry for id 0 only if the entry still has this broker's address.
+    /// Finally, the former master unregisters its member id.
     async fn unregister(&mut self, broker: &BrokerState) {
         self.await_successor(broker).await;
 
@@ -974,17 +992,17 @@ impl RegistrationWorker {
 
         let mut calls = JoinSet::new();
         for (&address, server) in self.servers.iter_mut().filter(|(_, s)| s.is_registered()) {
-            // The id must be changed first only if this name server has the broker under another
-            // id.
-            let id_change = member_registration
+            // Register with the member id first, unless this name server already knows the broker
+            // under that id.
+            let reregistration = member_registration
                 .clone()
                 .filter(|registration| registration.broker_id != server.registered_broker_id);
-            let broker_id = id_change
+            let broker_id = reregistration
                 .as_ref()
                 .map_or(server.registered_broker_id, |registration| {
                     registration.broker_id
                 });
-            let command = with_identity(
+            let unregister_request = with_identity(
                 RemotingCommand::request(request_code::UNREGISTER_BROKER),
                 broker,
                 broker_id,
@@ -996,11 +1014,17 @@ impl RegistrationWorker {
             runtime::task::spawn_in(&mut calls, async move {
                 let name_server = address.to_string();
                 let unregistration = async {
-                    if let Some(registration) = id_change {
+                    if let Some(registration) = reregistration {
                         let request = registration.keepalive_request();
                         call(&client, &name_server, request, UNREGISTER_TIMEOUT).await?;
                     }
-                    call(&client, &name_server, command, UNREGISTER_TIMEOUT).await
+                    call(
+                        &client,
+                        &name_server,
+                        unregister_request,
+                        UNREGISTER_TIMEOUT,
+                    )
+                    .await
                 };
                 (address, unregistration.await)
             });
@@ -1129,8 +1153,8 @@ struct Registration {
 }
 
 impl Registration {
-    /// Prepares a registration of the selected topics in this `role`. Selected topics that no
-    /// longer exist are left out.
+    /// Prepares a registration of the broker in the given `role`, with the topics in `selection`.
+    /// Selected topics that no longer exist are left out.
     fn new(
         broker: &BrokerState,
         role: &RoleState,
@@ -1154,8 +1178,8 @@ impl Registration {
         let is_acting_master_enabled = config.enable_slave_acting_master;
         let broker_id = role.broker_id;
 
-        // Send the term as the state version. A name server of 5.x then does not let a master of an
-        // older term replace this one.
+        // Send the role's term as the state version. A 5.x name server compares state versions, so
+        // it does not let the master of an older term replace this broker.
         let version = DataVersion {
             state_version: i64::try_from(role.term).unwrap_or(i64::MAX),
             ..*table.version()
@@ -1167,7 +1191,7 @@ impl Registration {
         )
         .json_body(&version);
 
-        let mut command = with_identity(
+        let mut register_request = with_identity(
             RemotingCommand::request(request_code::REGISTER_BROKER),
             broker,
             broker_id,
@@ -1176,17 +1200,19 @@ impl Registration {
         .with_ext("compressed", "false")
         .with_ext("enableActingMaster", is_acting_master_enabled.to_string());
         if config.grpc_server_port != 0 {
-            command = command.with_ext(GRPC_PORT_FIELD, config.grpc_server_port.to_string());
+            register_request =
+                register_request.with_ext(GRPC_PORT_FIELD, config.grpc_server_port.to_string());
         }
         if is_acting_master_enabled {
             let timeout = config.broker_not_active_timeout_millis;
-            command = command.with_ext("heartbeatTimeoutMillis", timeout.to_string());
+            register_request =
+                register_request.with_ext("heartbeatTimeoutMillis", timeout.to_string());
         }
 
         Self {
             last_topic_change_seq: topic_change_seq,
             broker_id,
-            command,
+            command: register_request,
             version_query,
             version,
             topics,
@@ -1235,18 +1261,20 @@ impl Registration {
         data_version: DataVersion,
         topics: &[Arc<Topic>],
     ) -> RemotingCommand {
-        // If the broker itself is not both readable and writable, neither are its topics. The
-        // mappings of static topics are sent in a table of their own.
+        // If the broker lacks the read or the write permission, its topics are registered without
+        // that permission too.
         let read_write = perm::READ | perm::WRITE;
         let is_restricted = self.broker_permission & read_write != read_write;
         let table_entry = |topic: &Arc<Topic>| {
             let mut config = topic.config.clone();
+            // The queue mapping of a static topic is sent separately, in `mappings`.
             config.mapping_detail = None;
             if is_restricted {
                 config.perm &= self.broker_permission;
             }
             (config.topic_name.clone(), config)
         };
+
         let mappings: BTreeMap<_, _> = topics
             .iter()
             .filter_map(|topic| {
@@ -1290,9 +1318,11 @@ impl Registration {
         }
     }
 
-    /// Registers with the name server at `address`. Depending on `version_check`, it first asks
-    /// whether the name server already has this version of the topic table, and then omits the
-    /// topics or the whole registration.
+    /// Sends this registration to the name server at `address`.
+    ///
+    /// Unless `version_check` is `Skip`, the name server is first asked whether it already has this
+    /// version of the topic table. If it does, `version_check` decides what is sent: a keepalive,
+    /// which is a registration without topics, or nothing.
     async fn try_send(
         self,
         client: &RemotingClient,
@@ -1321,24 +1351,24 @@ impl Registration {
             self.send_frames(client, address, timeout).await?
         };
 
-        // The body of the response has the order topics, and its header has the master's addresses.
+        // The response's body lists the ordered topics, and its header has the master's addresses.
         let order_topics = if response.body.is_empty() {
             None
         } else {
             Some(json::from_slice(&response.body).map_err(RegistrationError::Body)?)
         };
-        let ext_field = |field| {
+        let non_empty_ext_field = |field| {
             response
                 .ext(field)
-                .filter(|a| !a.is_empty())
+                .filter(|value| !value.is_empty())
                 .map(str::to_owned)
         };
         Ok(RegistrationResponse {
             connection,
             order_topics,
             master: Some(MasterAddress {
-                address: ext_field("masterAddr"),
-                ha_address: ext_field("haServerAddr"),
+                address: non_empty_ext_field("masterAddr"),
+                ha_address: non_empty_ext_field("haServerAddr"),
             }),
         })
     }
@@ -1394,38 +1424,38 @@ async fn master_at(
     group.broker_addrs.remove(&MASTER_ID)
 }
 
-/// Creates a topic on every other master of the cluster, so that its load does not stay on the
-/// broker that got the first message.
+/// Creates an automatically created topic on every other master of the cluster. Otherwise all
+/// messages of the topic would go to the broker that received the first message.
 async fn propagate_topic(
     client: RemotingClient,
-    servers: Vec<SocketAddr>,
+    name_servers: Vec<SocketAddr>,
     broker: Arc<BrokerState>,
     topic: TopicConfig,
 ) {
-    let masters = masters_without_topic(&client, servers, &broker, &topic.topic_name).await;
+    let masters = masters_without_topic(&client, name_servers, &broker, &topic.topic_name).await;
 
     let mut calls = JoinSet::new();
-    for (name, address) in masters {
+    for (broker_name, address) in masters {
         let command = create_topic_request(&topic);
         let client = client.clone();
         runtime::task::spawn_in(&mut calls, async move {
             let result = client.invoke(&address, command, PROPAGATE_TIMEOUT).await;
-            (name, result)
+            (broker_name, result)
         });
     }
 
     while let Some(joined) = calls.join_next().await {
         match joined {
             Ok((_, Ok(response))) if response.code == response_code::SUCCESS => {}
-            Ok((name, Ok(response))) => tracing::warn!(
+            Ok((broker_name, Ok(response))) => tracing::warn!(
                 topic = topic.topic_name,
-                broker = name,
+                broker = broker_name,
                 code = response.code,
                 remark = response.remark,
                 "could not create the topic on another master"
             ),
-            Ok((name, Err(error))) => {
-                tracing::warn!(topic = topic.topic_name, broker = name, %error, "could not create the topic on another master")
+            Ok((broker_name, Err(error))) => {
+                tracing::warn!(topic = topic.topic_name, broker = broker_name, %error, "could not create the topic on another master")
             }
 
             // The task has panicked or was cancelled.
@@ -1434,17 +1464,20 @@ async fn propagate_topic(
     }
 }
 
-/// The addresses, by broker name, of the other masters of this cluster that lack the topic
-/// according to the name servers. Brokers that already have the topic keep their settings.
+/// Returns the addresses, by broker name, of the other masters of this cluster that lack `topic`
+/// according to the name servers.
+///
+/// Masters that already have the topic are left out, so that creating the topic does not overwrite
+/// their settings.
 async fn masters_without_topic(
     client: &RemotingClient,
-    servers: Vec<SocketAddr>,
+    name_servers: Vec<SocketAddr>,
     broker: &BrokerState,
     topic: &str,
 ) -> BTreeMap<String, String> {
     let mut masters: BTreeMap<String, String> = BTreeMap::new();
     let mut brokers_with_topic: BTreeSet<String> = BTreeSet::new();
-    for server in servers {
+    for server in name_servers {
         // Collect the masters of this cluster. A name server that does not answer is skipped.
         let name_server = server.to_string();
         let cluster_request = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_INFO);
@@ -1452,14 +1485,14 @@ async fn masters_without_topic(
         else {
             continue;
         };
-        let Ok(info) = json::from_slice::<ClusterInfo>(&response.body) else {
+        let Ok(cluster_info) = json::from_slice::<ClusterInfo>(&response.body) else {
             continue;
         };
-        for member in info.broker_addr_table.into_values() {
-            if member.cluster == broker.node.settings.raw_config.broker_cluster_name
-                && let Some(address) = member.broker_addrs.get(&MASTER_ID)
+        for broker_group in cluster_info.broker_addr_table.into_values() {
+            if broker_group.cluster == broker.node.settings.raw_config.broker_cluster_name
+                && let Some(address) = broker_group.broker_addrs.get(&MASTER_ID)
             {
-                masters.insert(member.broker_name, address.clone());
+                masters.insert(broker_group.broker_name, address.clone());
             }
         }
 

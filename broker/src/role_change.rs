@@ -80,13 +80,16 @@ async fn rebalance_after_elections(broker: &BrokerState) {
     }
 }
 
-/// Makes the consumer groups that do not pull from this new master rebalance.
+/// Forces a rebalance of each consumer group that has not yet pulled from this broker, which has
+/// just become master.
 ///
-/// Go consumers, and sometimes Java consumers, wait 30 s for a pull whose connection has closed.
-/// They pull again sooner if they lose their queues and get them back. So this revokes their
-/// queues, by hiding the consumers from their group's member list, and then restores the list. The
-/// consumers are notified to rebalance after both changes.
+/// When the connection to the former master closes, Go consumers, and sometimes Java consumers,
+/// keep waiting 30 s for their pending pulls. They pull again sooner if they lose their queues and
+/// get them back. So this function first hides a group's members from its member list, which
+/// revokes their queues, and later restores the list. After each of the two changes, it notifies
+/// the members to rebalance.
 async fn force_rebalance(broker: &BrokerState) {
+    // Give the consumers some time, and note which groups pull on their own.
     let rebalances = &broker.clients.forced_rebalances;
     rebalances.watch_pulls();
     tokio::time::sleep(FIRST_PULL_TIMEOUT).await;
@@ -101,8 +104,9 @@ async fn force_rebalance(broker: &BrokerState) {
         }
     }
 
-    // Keep notifying each group until its members have had `REVOCATION_TIME` to see the empty list.
-    // The last notification follows the restore, so that they take their queues back.
+    // Keep notifying each group until its members have had `REVOCATION_TIME` to see the empty
+    // member list. Then restore the list and notify the members once more, so that they take their
+    // queues back.
     let deadline = Instant::now() + REBALANCE_TIMEOUT;
     while !revoked_groups.is_empty() {
         let must_give_up = Instant::now() >= deadline || !broker.node.is_master();
@@ -120,29 +124,38 @@ async fn force_rebalance(broker: &BrokerState) {
     }
 }
 
-/// Whether a group can give up its queues without harm, other than the redelivery of messages that
-/// it has not committed.
-async fn may_rebalance(broker: &BrokerState, name: &str, group: &ConsumerGroup) -> bool {
+/// Whether a consumer group can safely be forced to give up its queues and rebalance. The
+/// redelivery of uncommitted messages counts as safe.
+async fn may_rebalance(broker: &BrokerState, group_name: &str, group: &ConsumerGroup) -> bool {
     let clients = &broker.clients;
     let metadata = &broker.metadata;
 
-    // Only push consumers in clustering mode rebalance when they are notified.
-    let is_notified = broker.node.config().notify_consumer_ids_changed_enable
+    // The group must react to a rebalance notification. That requires notifications to be enabled,
+    // and the members to be push consumers in clustering mode.
+    let are_notifications_enabled = broker.node.config().notify_consumer_ids_changed_enable
         && metadata
             .groups
-            .find(name)
-            .is_some_and(|g| g.notify_consumer_ids_changed_enable);
+            .find(group_name)
+            .is_some_and(|config| config.notify_consumer_ids_changed_enable);
     let members = group.members();
-    if !is_notified || group.is_pull() || group.is_broadcasting() {
+    if !are_notifications_enabled || group.is_pull() || group.is_broadcasting() {
         return false;
     }
 
-    // A member without a remoting connection to this broker cannot be notified. An ordered
-    // consumer that is handling a message would keep its locked queue until a later rebalance.
+    // A member without a remoting connection to this broker cannot be notified.
     let has_unreachable_member = members
         .iter()
-        .any(|m| clients.connections.get(m.connection_id).is_none());
-    if has_unreachable_member || clients.locks.is_locked(name, broker.node.clock.monotonic()) {
+        .any(|member| clients.connections.get(member.connection_id).is_none());
+    if has_unreachable_member {
+        return false;
+    }
+
+    // A group that holds queue locks consumes in order. While such a consumer is handling a
+    // message, it would keep its locked queue until a later rebalance.
+    if clients
+        .locks
+        .is_locked(group_name, broker.node.clock.monotonic())
+    {
         return false;
     }
 
@@ -150,20 +163,23 @@ async fn may_rebalance(broker: &BrokerState, name: &str, group: &ConsumerGroup) 
         if topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) {
             continue;
         }
-        // Every queue needs a stored offset, or must be empty. Otherwise its next consumer may
-        // begin at the end of the queue, and skip messages.
-        let has_offset = |id| {
-            metadata.offsets.query(name, topic, id).is_some()
-                || broker.store.cached_end_offset(topic, id) == Some(0)
+        // Every queue must have a committed offset or be empty. Otherwise the consumer that takes
+        // the queue next may begin at its end, and skip messages.
+        let can_resume_queue = |queue_id| {
+            metadata
+                .offsets
+                .query(group_name, topic, queue_id)
+                .is_some()
+                || broker.store.cached_end_offset(topic, queue_id) == Some(0)
         };
         let topic_entry = metadata.topics.get(topic);
-        let has_offsets =
-            topic_entry.is_some_and(|t| (0..t.config.read_queue_nums).all(has_offset));
+        let can_resume_all_queues = topic_entry
+            .is_some_and(|entry| (0..entry.config.read_queue_nums).all(can_resume_queue));
 
-        // The topic must exist on this broker group only. The consumers would also give up their
-        // queues on other groups, whose offsets cannot be checked here.
+        // The topic must exist only on this broker group. Otherwise the consumers would also give
+        // up their queues on other broker groups, whose offsets cannot be checked here.
         let route = broker.routes.topic_route(topic).await;
-        if !has_offsets || route.is_none_or(|route| route.queue_datas.len() != 1) {
+        if !can_resume_all_queues || route.is_none_or(|route| route.queue_datas.len() != 1) {
             return false;
         }
     }

@@ -61,7 +61,8 @@ fn command(only_controller: bool) -> clap::Command {
 }
 
 /// Parses the command line, and runs the server unless an option asks for something else, such as
-/// printing the configuration. With `only_controller`, it runs as `mqcontroller`.
+/// printing the configuration. With `only_controller`, the program acts as `mqcontroller` instead
+/// of `mqnamesrv`.
 fn launch(args: impl IntoIterator<Item = OsString>, only_controller: bool) -> ExitCode {
     // The command line may be written for Apache's start scripts. Separate the script's name and
     // the JVM options from our own arguments.
@@ -78,7 +79,8 @@ fn launch(args: impl IntoIterator<Item = OsString>, only_controller: bool) -> Ex
         Ok(options) => options,
         Err(e) => {
             let _ = e.print();
-            return ExitCode::from(u8::try_from(e.exit_code()).unwrap_or(2));
+            const USAGE_ERROR: u8 = 2;
+            return ExitCode::from(u8::try_from(e.exit_code()).unwrap_or(USAGE_ERROR));
         }
     };
 
@@ -93,7 +95,8 @@ fn launch(args: impl IntoIterator<Item = OsString>, only_controller: bool) -> Ex
         return ExitCode::SUCCESS;
     }
 
-    // Load the configuration from the file and its overrides.
+    // Load the configuration file. Environment variables and the `-D` options of the command line
+    // override it.
     let file = options.config_file.map(installation::resolve);
     let (mut config, warnings) = match NamesrvConfig::load(file.as_deref(), |name| {
         command_line.properties.variable(name)
@@ -141,7 +144,8 @@ fn init_logging() {
         .try_init();
 }
 
-/// Runs the server until the process receives `SIGTERM` or `SIGINT`.
+/// Runs the name server until the process receives `SIGTERM` or `SIGINT`. With `only_controller`,
+/// runs a standalone controller instead.
 async fn run(
     config: NamesrvConfig,
     only_controller: bool,
@@ -151,8 +155,8 @@ async fn run(
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
 
-    // Check the KV directory now, because starting the server consumes `config`. A problem is only
-    // a warning, and does not concern a controller, which has no KV tables.
+    // Check now whether the directory of the KV file is writable, because starting the server
+    // consumes `config`.
     let kv_directory_check = config.kv_config_path.parent().map(storage::check_writable);
     let (name, server) = if only_controller {
         (
@@ -162,13 +166,18 @@ async fn run(
     } else {
         ("Name Server", NameServer::start(config).await?)
     };
+
+    // An unwritable directory is only a warning. A standalone controller has no KV tables, so it
+    // needs no warning.
     if let Some(Err(error)) = kv_directory_check
         && !only_controller
     {
         tracing::warn!("order topics and other KV entries cannot be saved, because {error}");
     }
 
-    health::serve(None, server.liveness_probe());
+    // Only brokers report a name server address in their health checks.
+    let reported_name_server = None;
+    health::serve(reported_name_server, server.liveness_probe());
     println!(
         "The {name} boot success. serializeType=JSON, address {}",
         server.address()

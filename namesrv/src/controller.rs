@@ -52,8 +52,8 @@ pub(crate) struct ControllerServer {
 }
 
 impl ControllerServer {
-    /// Starts the Raft thread and one task per peer that sends its messages, and serves `listener`
-    /// until `shutdown` is cancelled.
+    /// Starts the Raft thread, and for each peer a task that sends Raft messages to that peer.
+    /// Serves requests on `listener` until `shutdown` is cancelled.
     pub(crate) fn start(
         settings: ControllerSettings,
         listener: TcpListener,
@@ -68,14 +68,15 @@ impl ControllerServer {
         }
 
         let settings = Arc::new(settings);
-        let shared = Arc::new(SharedLeadership::new());
+        let leadership = Arc::new(SharedLeadership::new());
         let start_error = |reason: String| ControllerStartError {
             directory: settings.directory.clone(),
             reason,
         };
 
-        // Forwarded requests keep their sender's signature, so their client does not sign. Raft
-        // messages are signed with this name server's own account.
+        // Two clients talk to the other name servers. `forwarding_client` does not sign, because a
+        // forwarded request keeps the signature of its original sender. `raft_client` signs Raft
+        // messages with this name server's own account.
         let forwarding_client = RemotingClient::new(ClientConfig {
             tls: Some(Arc::clone(tls)),
             ..ClientConfig::default()
@@ -83,11 +84,11 @@ impl ControllerServer {
         let raft_client = forwarding_client
             .signed_as(settings.authorized_accounts.first().cloned().map(Arc::new));
 
-        let (events, event_receiver) = runtime::sync::mpsc::channel();
+        let (event_sender, event_receiver) = runtime::sync::mpsc::channel();
         let processor = Arc::new(ControllerRequestProcessor::new(
             Arc::clone(&settings),
-            Arc::clone(&shared),
-            events.clone(),
+            Arc::clone(&leadership),
+            event_sender.clone(),
             Arc::clone(tls),
             forwarding_client,
             shutdown.clone(),
@@ -108,7 +109,7 @@ impl ControllerServer {
                 peer: peer.clone(),
                 controller_identity: settings.identity(),
                 client: raft_client.clone(),
-                raft_thread_events: events.clone(),
+                raft_thread_events: event_sender.clone(),
             };
             let sending = shutdown
                 .clone()
@@ -116,7 +117,7 @@ impl ControllerServer {
             runtime::task::spawn_tracked(&processor.tasks, sending);
         }
 
-        let raft = ControllerRaftDriver::open(Arc::clone(&settings), shared, outboxes)
+        let raft = ControllerRaftDriver::open(Arc::clone(&settings), leadership, outboxes)
             .map_err(|error| start_error(error.to_string()))?;
         let thread = runtime::thread::spawn("controller", move || raft.run(&event_receiver))
             .map_err(|error| start_error(format!("cannot start a thread: {error}")))?;

@@ -61,18 +61,19 @@ impl NamesrvMetrics {
             "connections refused: failed TLS handshakes, and connections without TLS if it is required",
             tls.rejected_count(),
         );
-        let expires = tls.expires().map(|expiry| (MetricLabels::new(), expiry));
+        // One sample without labels, or no sample if there is no certificate.
+        let expiry_sample = tls.expires().map(|expiry| (MetricLabels::new(), expiry));
         page.gauges(
             "rocketmq_namesrv_certificate_expiry_timestamp_seconds",
             "earliest expiry of the TLS certificates, in seconds since 1970",
-            expires.into_iter().collect(),
+            expiry_sample.into_iter().collect(),
         );
 
-        let hash = vec![("hash", config_hash.to_owned())];
+        let hash_label = vec![("hash", config_hash.to_owned())];
         page.register(
             "rocketmq_namesrv_config",
             "hash of the configuration file that the process started with",
-            Info::new(hash),
+            Info::new(hash_label),
         );
         page
     }

@@ -84,12 +84,12 @@ pub(crate) struct NamesrvConnectionState {
 impl RemotingService for NamesrvRequestProcessor {
     type ConnectionState = NamesrvConnectionState;
 
-    /// Passes an administrator's request for the controller to the controller, and serves all other
-    /// requests itself.
+    /// Handles one request. A controller admin request on the internal listener is passed to the
+    /// controller. The name server serves all other requests itself.
     fn request(
         &self,
         connection: &Arc<Connection>,
-        local: &mut NamesrvConnectionState,
+        connection_state: &mut NamesrvConnectionState,
         request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
@@ -99,13 +99,15 @@ impl RemotingService for NamesrvRequestProcessor {
             && is_admin_request(request.header.code)
             && !self.is_external()
         {
-            return controller.process(connection, None, &request, out);
+            // Only connections to the controller's own port have a state in the controller.
+            let controller_connection_state = None;
+            return controller.process(connection, controller_connection_state, &request, out);
         }
 
         // `reply` is `None` if the handler sends its response later.
         let mut command = request.to_command();
         let reply = match self.qualify_topic(connection, &mut command) {
-            Ok(()) => self.process_request(connection, local, &command),
+            Ok(()) => self.process_request(connection, connection_state, &command),
             Err(error) => Some(RemotingCommand::error(
                 response::INVALID_PARAMETER,
                 error.to_string(),
@@ -127,12 +129,13 @@ impl RemotingService for NamesrvRequestProcessor {
 }
 
 impl NamesrvRequestProcessor {
-    /// Replaces the request's topic by its qualified name, if the request names a namespace and
-    /// `enableNamespaceV2` is set. Fails if the namespace is invalid.
+    /// Replaces the request's topic by its qualified name, which includes the namespace. This
+    /// happens only if the request names a namespace and `enableNamespaceV2` is set. Fails if the
+    /// namespace is invalid.
     ///
     /// A topic that all namespaces share is left unchanged, and the namespace is then not
-    /// validated. A producer with an invalid namespace therefore still finds a broker, whose
-    /// rejection reaches the application.
+    /// validated. So a producer with an invalid namespace still finds a broker. That broker rejects
+    /// the producer's messages, and the application sees the error.
     fn qualify_topic(
         &self,
         connection: &Connection,
@@ -154,12 +157,12 @@ impl NamesrvRequestProcessor {
 
         let namespace = Namespace::new(namespace_name)?;
 
-        // The name in a route request can be ambiguous, so look for the form that has a route. A
-        // retry topic has several possible qualified names.
+        // The name of a retry topic can be qualified in several ways. For a route request, choose
+        // the qualified name that has a route.
         let name_with_route = if command.code == request::GET_ROUTEINFO_BY_TOPIC {
             let routes = self.state.routes.read();
-            // Clients also ask for a cluster's name or its reply topic, to find the cluster's
-            // brokers. These names stay unqualified.
+            // To find a cluster's brokers, clients also ask for the route of the cluster's name or
+            // of the cluster's reply topic. These two names stay unqualified.
             let cluster = topic.strip_suffix(REPLY_TOPIC_SUFFIX).unwrap_or(topic);
             namespace
                 .topic_candidates(topic)
@@ -202,11 +205,12 @@ impl NamesrvRequestProcessor {
         None
     }
 
-    /// Passes a request to its handler. Returns `None` if the response is sent later.
+    /// Passes a request to its handler, and returns the response. Returns `None` if the handler
+    /// sends the response itself later.
     fn process_request(
         &self,
         connection: &Arc<Connection>,
-        local: &mut NamesrvConnectionState,
+        connection_state: &mut NamesrvConnectionState,
         command: &RemotingCommand,
     ) -> Option<RemotingCommand> {
         if let Some(rejection) = self.rejection(connection, command.code) {
@@ -215,7 +219,7 @@ impl NamesrvRequestProcessor {
 
         Some(match command.code {
             request::GET_ROUTEINFO_BY_TOPIC => self.get_route(connection, command),
-            request::REGISTER_BROKER => self.register(connection, local, command),
+            request::REGISTER_BROKER => self.register(connection, connection_state, command),
             request::UNREGISTER_BROKER => self.unregister(command).unwrap_or_else(invalid_header),
             request::BROKER_HEARTBEAT => self.heartbeat(command),
             request::QUERY_DATA_VERSION => self.query_data_version(command),
@@ -294,14 +298,14 @@ impl NamesrvRequestProcessor {
         }
     }
 
-    /// Responds with the route of a topic, adapted to the client: restricted to its zone if it asks
-    /// for that, and with the broker addresses that it can reach.
+    /// Responds with the route of a topic. The route has the broker addresses that the client can
+    /// reach. In zone mode, the route is restricted to the client's zone.
     fn get_route(&self, connection: &Connection, command: &RemotingCommand) -> RemotingCommand {
         let config = self.state.config.load();
         let topic = text(command, "topic").unwrap_or_default();
 
-        // With `needWaitForService`, give the brokers time to register after a start. Until then
-        // the routes may be incomplete.
+        // With `needWaitForService`, refuse requests for a while after the name server starts. The
+        // brokers may not have registered yet, so the routes may be incomplete.
         if config.need_wait_for_service
             && self.state.uptime() < Duration::from_secs(config.wait_seconds_for_service)
         {
@@ -319,8 +323,8 @@ impl NamesrvRequestProcessor {
             return RemotingCommand::error(response::TOPIC_NOT_EXIST, remark);
         };
 
-        // A client outside the cluster gets other addresses. Brokers that it cannot reach are
-        // removed.
+        // A client of an external listener gets the brokers' external addresses. Brokers without
+        // such an address are removed from the route.
         if let Some(mapping) = self.address_mapping(connection) {
             external::route(&mut route, &mapping);
             if route.broker_datas.is_empty() {
@@ -416,7 +420,7 @@ impl NamesrvRequestProcessor {
     fn register(
         &self,
         connection: &Arc<Connection>,
-        local: &mut NamesrvConnectionState,
+        connection_state: &mut NamesrvConnectionState,
         command: &RemotingCommand,
     ) -> RemotingCommand {
         let config = self.state.config.load();
@@ -425,8 +429,9 @@ impl NamesrvRequestProcessor {
             Err(error) => return RemotingCommand::error(response::SYSTEM_ERROR, error.to_string()),
         };
 
-        // Mark the connection, so that its brokers are unregistered when it closes.
-        local.has_registered_broker = true;
+        // Remember that a broker has registered on this connection, so that the broker is
+        // unregistered when the connection closes.
+        connection_state.has_registered_broker = true;
         let broker_label = format!(
             "{} {} {}",
             registration.broker_name, registration.broker_id, registration.broker_addr
@@ -659,17 +664,18 @@ impl NamesrvRequestProcessor {
         })
     }
 
-    /// Runs `work` on a blocking thread, which also sends the response, and returns `None`. If too
-    /// many requests are already waiting, `work` is not run and a `SYSTEM_BUSY` response is
-    /// returned.
+    /// Runs `work` on a blocking thread, which also sends the response.
+    ///
+    /// Returns the response to send immediately, which is normally `None`. If too many requests are
+    /// already waiting, `work` is not run and the response is `SYSTEM_BUSY`.
     fn respond_blocking(
         &self,
         connection: &Arc<Connection>,
         command: &RemotingCommand,
         work: impl FnOnce(&NamesrvState) -> RemotingCommand + Send + 'static,
     ) -> Option<RemotingCommand> {
-        // Charge the request's size against the limit on waiting requests, until `work` has
-        // finished.
+        // The total size of the waiting requests is limited. This request counts towards that limit
+        // until `work` has finished.
         let field_bytes: usize = command
             .ext_fields
             .iter()
@@ -687,7 +693,7 @@ impl NamesrvRequestProcessor {
 
         let state = self.state.clone();
         let connection = connection.clone();
-        let request = OwnedCorrelationFields {
+        let correlation = OwnedCorrelationFields {
             opaque: command.opaque,
             serialize_type: command.serialize_type,
             oneway: command.is_oneway(),
@@ -695,8 +701,8 @@ impl NamesrvRequestProcessor {
         runtime::task::spawn_blocking(move || {
             let _permit = permit;
             let reply = work(&state);
-            if !request.oneway {
-                connection.send(&reply.reply_to(&request));
+            if !correlation.oneway {
+                connection.send(&reply.reply_to(&correlation));
             }
         });
         None
@@ -739,15 +745,15 @@ fn parse_registration(
     connection: &Connection,
 ) -> Result<BrokerRegistration, MalformedRegistration> {
     let body = decode_registration_body(command)?;
-    let tables = body.topic_config_serialize_wrapper;
+    let topic_config = body.topic_config_serialize_wrapper;
 
     let broker_name =
         non_empty_field(command, "brokerName").ok_or(MalformedRegistration::BlankBroker)?;
     let broker_addr =
         non_empty_field(command, "brokerAddr").ok_or(MalformedRegistration::BlankBroker)?;
 
-    // Our brokers split a large topic table over several registrations. Each names the range of
-    // topics that it covers.
+    // RocketCluster brokers split a large topic table over several registrations. Each registration
+    // names the range of topics that it covers.
     let topic_range = TopicNameRange {
         after: text(command, TABLE_AFTER).map(str::to_owned),
         up_to: text(command, TABLE_UP_TO).map(str::to_owned),
@@ -764,10 +770,12 @@ fn parse_registration(
         zone: text(command, ZONE_NAME).map(str::to_owned),
         enable_acting_master: command.ext_bool("enableActingMaster"),
         heartbeat_timeout_ms: number(command, "heartbeatTimeoutMillis")?,
-        data_version: tables.data_version,
-        topics: tables.topic_config_table,
+        data_version: topic_config.data_version,
+        topics: topic_config.topic_config_table,
         covered_topic_name_range: is_partial.then_some(topic_range),
-        static_topic_mappings: tables.topic_queue_mapping_info_map.unwrap_or_default(),
+        static_topic_mappings: topic_config
+            .topic_queue_mapping_info_map
+            .unwrap_or_default(),
         filter_servers: body.filter_server_list,
         connection: connection.id(),
     })

@@ -242,8 +242,8 @@ const MAX_MISSING_BROKER_GROUPS: usize = 256;
 impl RouteInfoManager {
     /// REGISTER_BROKER (103): adds or refreshes a broker and the routes of its topics.
     ///
-    /// If a broker with a higher state version holds the same name and id, the registration is
-    /// stale. It is then ignored, and the sender is no longer considered live.
+    /// The registration is stale if another broker with a higher state version holds the same name
+    /// and id. A stale registration is ignored, and its sender is no longer considered live.
     pub fn register(
         &mut self,
         registration: BrokerRegistration,
@@ -257,8 +257,9 @@ impl RouteInfoManager {
         }
         self.check_admission(&registration, &key, options)?;
 
-        // Count the routes before joining. `route_count` counts the references to each group's
-        // name, so it would mistake the reference in `join` for a route.
+        // Count the routes before calling `join_group`. `route_count` counts the `Arc` references
+        // to each group's name. `join` holds such a reference too, which would be mistaken for a
+        // route.
         let free_routes = options.max_routes.saturating_sub(self.route_count());
         let join = self.join_group(&registration);
 
@@ -282,19 +283,23 @@ impl RouteInfoManager {
         // This must come after `update_queues`, which needs the broker's previous data version.
         self.update_live_info(&registration, key, now_ms);
 
-        // Report a live broker that this one has displaced, tell a slave where its master is, and
-        // announce a new lowest id to the group.
+        // Report the address of a live broker that held the same name and id until now.
         result.replaced_broker_addr = join.previous_addr.filter(|addr| {
             *addr != registration.broker_addr && self.has_live_conflict(&registration, addr, now_ms)
         });
+
+        // Tell a slave where its master is.
         if !is_master && let Some((master_addr, master)) = self.live_master(&registration) {
             result.master_addr = Some(master_addr.to_owned());
             result.ha_server_addr = Some(master.ha_server_addr.clone());
         }
+
+        // If the registering broker has lowered the group's lowest id, notify the other members.
         if join.lowers_min_id {
             let ha_addr = Some(registration.ha_server_addr);
+            let offline_addr = None;
             result.min_broker_id_change =
-                self.min_broker_id_notice(&registration.broker_name, None, ha_addr);
+                self.min_broker_id_notice(&registration.broker_name, offline_addr, ha_addr);
         }
         Ok(result)
     }
@@ -338,8 +343,8 @@ impl RouteInfoManager {
         Ok(())
     }
 
-    /// Adds the broker to its group and the group to its cluster, and creates them if necessary.
-    /// Returns how this has changed the group.
+    /// Adds the broker to its group, and the group to its cluster. The group and the cluster are
+    /// created if necessary. Returns how the group has changed.
     fn join_group(&mut self, registration: &BrokerRegistration) -> GroupJoin {
         let BrokerRegistration {
             cluster,
@@ -375,8 +380,9 @@ impl RouteInfoManager {
         let previous_addr = members.insert(*broker_id, broker_addr.clone());
         let has_min_id = members.keys().next() == Some(broker_id);
 
-        // Only a broker that sends `enableActingMaster`, with either value, can stand in for a
-        // master. If a slave has the lowest id, the group has no master.
+        // The prime slave may stand in for a missing master. It is a slave with the lowest id in
+        // its group, which implies that the group has no master. It must also have sent
+        // `enableActingMaster`, whether as true or false.
         let knows_acting_master = registration.enable_acting_master.is_some();
         let is_prime_slave = knows_acting_master && *broker_id != MASTER_ID && has_min_id;
 
@@ -388,8 +394,9 @@ impl RouteInfoManager {
         }
     }
 
-    /// Adds or updates the queues of the registration's topics, creating at most `free_routes` new
-    /// routes. Returns whether any topic was omitted because of that limit.
+    /// Adds or updates the routes of the registration's topics. A route holds the queues of one
+    /// topic in one broker group. At most `free_routes` new routes are created. Returns whether any
+    /// topic was omitted because of that limit.
     fn update_queues(
         &mut self,
         registration: &BrokerRegistration,
@@ -403,7 +410,8 @@ impl RouteInfoManager {
             .live_brokers
             .get(key)
             .is_none_or(|live| live.data_version != registration.data_version);
-        let updates_existing_routes = join.previous_addr.is_none() || has_new_version;
+        let is_new_id = join.previous_addr.is_none();
+        let updates_existing_routes = is_new_id || has_new_version;
         let is_acting_master =
             join.is_prime_slave && registration.enable_acting_master == Some(true);
 
@@ -427,13 +435,14 @@ impl RouteInfoManager {
                 free_routes -= 1;
             }
 
-            // An acting master serves only reads.
+            // An acting master is a slave that stands in for a missing master, and serves only
+            // reads.
             let perm = if is_acting_master {
                 config.perm & !PERM_WRITE
             } else {
                 config.perm
             };
-            let queue = BrokerQueueData {
+            let queue_data = BrokerQueueData {
                 broker_name: Arc::clone(&join.broker_name),
                 read_queue_nums: config.read_queue_nums,
                 write_queue_nums: config.write_queue_nums,
@@ -442,10 +451,10 @@ impl RouteInfoManager {
             };
 
             match topic_queues {
-                Some(queues) => queues.insert(queue),
+                Some(queues) => queues.insert(queue_data),
                 None => {
                     let queues = self.topics.entry(topic.as_str().into()).or_default();
-                    queues.insert(queue);
+                    queues.insert(queue_data);
                 }
             }
         }
@@ -480,6 +489,9 @@ impl RouteInfoManager {
             .heartbeat_timeout_ms
             .filter(|timeout| *timeout > 0)
             .unwrap_or(DEFAULT_BROKER_EXPIRED_MS);
+
+        // Connection ids grow over time. Keep the newest connection, even if this registration has
+        // arrived on an older one.
         let newest_connection = match self.live_brokers.get(&key) {
             Some(previous) => previous.connection.max(registration.connection),
             None => registration.connection,
@@ -586,14 +598,20 @@ impl RouteInfoManager {
     /// Removes the broker's queues from the topics that its registration no longer lists, and
     /// deletes the topics that are left without queues.
     ///
-    /// This applies to all topics for a complete table, to the covered range for a part of a table,
-    /// and to none for an incremental registration.
+    /// Which topics are checked depends on the registration:
+    ///
+    /// - If it has the broker's complete topic table, all topics are checked.
+    /// - If it has a part of that table, the topics in `covered_topic_name_range` are checked.
+    /// - If it is incremental, no topic is checked.
     fn delete_unlisted_topics(&mut self, registration: &BrokerRegistration) {
-        // Returns whether a topic is kept. If the registration does not list the topic, this first
-        // removes the broker's queues from it, and keeps it only if other brokers have queues.
+        // Removes the broker's queues from a topic that the registration does not list. Returns
+        // whether the topic is kept, because it is listed or still has queues on other brokers.
         let prune_topic = |topic: &str, queues: &mut TopicQueueDataByBroker| {
-            registration.topics.contains_key(topic)
-                || queues.retain(|name| name != registration.broker_name)
+            if registration.topics.contains_key(topic) {
+                return true;
+            }
+            // Unlike `Vec::retain`, this returns whether any queue is left.
+            queues.retain(|name| name != registration.broker_name)
         };
 
         let Some(covered) = &registration.covered_topic_name_range else {
@@ -636,12 +654,12 @@ impl RouteInfoManager {
     pub fn unregister(&mut self, batch: &[BrokerUnregistration]) -> Vec<MinBrokerIdChange> {
         let mut removed_groups: BTreeSet<&str> = BTreeSet::new();
         let mut shrunk_groups: BTreeSet<&str> = BTreeSet::new();
-        // For each group that loses its member with the lowest id, the address of that member.
-        let mut departed_min_members: BTreeMap<&str, &str> = BTreeMap::new();
+        // Maps each group that loses its lowest-id member to the address of that member.
+        let mut departed_min_addr_by_group: BTreeMap<&str, &str> = BTreeMap::new();
 
         for broker in batch {
-            // If a closed connection caused the unregistration, but the broker's entry no longer
-            // belongs to that connection, the broker has reconnected. Keep it.
+            // Skip a stale unregistration. It was caused by a closed connection, but the broker has
+            // reconnected since then.
             let key = BrokerAddrInfo::new(&broker.cluster, &broker.broker_addr);
             let current_connection = self.live_brokers.get(&key).map(|live| live.connection);
             let is_stale = broker.closed_connection.is_some()
@@ -659,8 +677,9 @@ impl RouteInfoManager {
                 continue;
             };
             let members = &mut group.addr_by_broker_id;
-            if members.values().next() == Some(&broker.broker_addr) {
-                departed_min_members.insert(&broker.broker_name, &broker.broker_addr);
+            let has_min_id = members.values().next() == Some(&broker.broker_addr);
+            if has_min_id {
+                departed_min_addr_by_group.insert(&broker.broker_name, &broker.broker_addr);
             }
             members.retain(|_, addr| *addr != broker.broker_addr);
 
@@ -675,7 +694,7 @@ impl RouteInfoManager {
 
         self.update_routes_after_departures(&removed_groups, shrunk_groups);
 
-        departed_min_members
+        departed_min_addr_by_group
             .into_iter()
             .filter_map(|(name, offline_addr)| {
                 self.min_broker_id_notice(name, Some(offline_addr.to_owned()), None)
@@ -727,8 +746,9 @@ impl RouteInfoManager {
     /// Builds the notification that a group's lowest broker id has changed, or returns `None` if
     /// the group no longer exists.
     ///
-    /// `offline_addr` is the broker that has left, or `None` if the change is due to a broker that
-    /// has joined. `ha_addr` is the replication address of the member with the lowest id; it is
+    /// `offline_addr` is the address of the broker that has left, or `None` if a broker has joined
+    /// instead. `ha_addr` is the replication address of the member with the lowest id. If `ha_addr`
+    /// is `None`, that address is looked up.
     /// looked up if it is not given.
     fn min_broker_id_notice(
         &self,
@@ -743,13 +763,14 @@ impl RouteInfoManager {
             Some(live.ha_server_addr.clone())
         });
 
-        // If a broker has left, notify all remaining members. If one has joined, it now has the
-        // lowest id, so notify all members except that one. This follows upstream's
+        // If a broker has left, notify all remaining members. If a broker has joined, that broker
+        // now has the lowest id, and only the other members are notified. This follows upstream's
         // `chooseBrokerAddrsToNotify`.
+        let has_broker_left = offline_addr.is_some();
         let recipients = group
             .addr_by_broker_id
             .iter()
-            .filter(|(id, _)| offline_addr.is_some() || *id != min_id)
+            .filter(|(id, _)| has_broker_left || *id != min_id)
             .filter_map(|(_, addr)| self.live_info(&group.cluster, addr))
             .map(|live| live.connection)
             .collect();
@@ -797,7 +818,8 @@ impl RouteInfoManager {
         self.live_info(cluster, addr).map(|live| live.data_version)
     }
 
-    /// The route of a topic, without `orderTopicConf`; `None` if no broker has a queue of it.
+    /// Returns the route of a topic, without `orderTopicConf`. Returns `None` if no broker has
+    /// queues for the topic.
     pub fn pickup_topic_route_data(
         &self,
         topic: &str,
@@ -826,8 +848,9 @@ impl RouteInfoManager {
                 }
             }
 
-            // In a read-only group without a master, present the slave with the lowest id as the
-            // master (the acting master), so that requests that need a master still find a broker.
+            // If the topic is read-only in a group without a master, present the slave with the
+            // lowest id as the master (the acting master). Requests that need a master then still
+            // find a broker.
             let mut group_data = broker_data(name, group);
             let allows_acting_master = options.support_acting_master
                 && group.enable_acting_master
@@ -1052,6 +1075,7 @@ impl RouteInfoManager {
         }
     }
 
+    /// Panics unless the tables of topics, broker groups and clusters are consistent with each other.
     #[cfg(test)]
     fn check_invariants(&self) {
         let routes = self.topics.values().flat_map(TopicQueueDataByBroker::iter);

@@ -131,8 +131,11 @@ impl NameServer {
         Self::start_as(config, false, None)
     }
 
-    /// Binds all ports and starts all tasks. Without `serves_routes`, only the controller runs.
-    /// `published` is the additional port and the address function of [`Self::start_published`].
+    /// Binds all ports and starts all tasks. If `serves_routes` is false, only the controller runs.
+    ///
+    /// `published` is given for a broker behind a port mapping (see [`Self::start_published`]). It
+    /// holds an additional port, and a function that returns the broker address to report on that
+    /// port.
     fn start_as(
         config: NamesrvConfig,
         serves_routes: bool,
@@ -140,7 +143,8 @@ impl NameServer {
     ) -> Result<Self, NamesrvStartError> {
         runtime::descriptors::raise_limit();
 
-        // Validate the configuration and load the files, before any port is opened.
+        // Validate the configuration, and load the TLS and key-value files, before any port is
+        // opened.
         let ip: IpAddr = config
             .bind_address
             .parse()
@@ -148,7 +152,7 @@ impl NameServer {
         let controller_settings = ControllerSettings::read(&config)?;
         let tls = load_tls(&config)?;
         let server_config = build_server_config(&config, &tls)?;
-        let kv = KvConfigManager::load(&config.kv_config_path)?;
+        let kv_config = KvConfigManager::load(&config.kv_config_path)?;
 
         // Bind the ports that serve routes.
         let configured_address = SocketAddr::new(ip, config.listen_port);
@@ -165,8 +169,8 @@ impl NameServer {
         }
         listeners.extend(bind_additional_listeners(&config, ip, published)?);
 
-        // Start the controller, if it is enabled. If a later step fails, dropping the guard cancels
-        // `shutdown` and so stops the controller's tasks.
+        // Start the controller, if it is enabled. If a later step fails, `stop_on_error` is
+        // dropped, which cancels `shutdown` and so stops the controller's tasks.
         let shutdown = CancellationToken::new();
         let stop_on_error = shutdown.clone().drop_guard();
         let controller = controller_settings
@@ -176,7 +180,7 @@ impl NameServer {
         // Create the shared state, and serve probes and metrics.
         let http_address = SocketAddr::new(ip, config.http_port);
         let is_default_http_port = config.http_port_by_default;
-        let (state, unregistrations) = NamesrvState::new(config, kv, Arc::clone(&tls));
+        let (state, unregistrations) = NamesrvState::new(config, kv_config, Arc::clone(&tls));
         let health = Arc::new(NamesrvHealthCheck {
             state: state.clone(),
             controller: controller
@@ -295,9 +299,12 @@ fn build_server_config(
     })
 }
 
-/// Binds the ports that serve routes in addition to the main port: the one for clients behind a
-/// port mapping (`published`), and those of `externalListeners`. A listener whose port is 0 is
-/// skipped.
+/// Binds the ports that serve routes in addition to the main port. A port that is 0 is skipped.
+/// There are two kinds:
+///
+/// - The port for clients behind a port mapping. `published` holds this port, and a function that
+///   returns the broker address to report to such a client.
+/// - The ports of the setting `externalListeners`.
 fn bind_additional_listeners(
     config: &NamesrvConfig,
     ip: IpAddr,
@@ -305,13 +312,13 @@ fn bind_additional_listeners(
 ) -> Result<Vec<RouteListener>, NamesrvStartError> {
     let mut listeners = Vec::new();
 
-    if let Some((port, broker_address)) = published
+    if let Some((port, broker_address_for_client)) = published
         && port != 0
     {
         let (socket, _) = bind(SocketAddr::new(ip, port), "listenPort")?;
         listeners.push(RouteListener {
             socket,
-            audience: ListenerAudience::Published(broker_address),
+            audience: ListenerAudience::Published(broker_address_for_client),
             requires_tls: None,
         });
     }
@@ -366,7 +373,7 @@ fn start_http(
     Ok(Some(server))
 }
 
-/// Spawns a task for each listener, which serves it until `shutdown` is cancelled.
+/// Spawns one task per listener. Each task serves requests until `shutdown` is cancelled.
 fn spawn_listeners(
     listeners: Vec<RouteListener>,
     server_config: &ServerConfig,
@@ -374,7 +381,7 @@ fn spawn_listeners(
     controller: Option<&Arc<ControllerRequestProcessor>>,
     shutdown: &CancellationToken,
 ) -> Vec<JoinHandle<()>> {
-    // All listeners share one limit on pending file writes.
+    // All listeners share one limit on the bytes that wait to be written to files.
     let write_permits = Arc::new(Semaphore::new(MAX_PENDING_WRITE_BYTES));
 
     let mut tasks = Vec::new();

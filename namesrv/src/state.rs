@@ -185,23 +185,23 @@ impl NamesrvState {
     /// Removes the brokers that have been silent for longer than their timeout at `now_ms`, and
     /// closes their connections.
     pub(crate) fn expire(&self, now_ms: i64) {
-        // Usually no broker has expired. Check that with the read lock, which does not block route
-        // requests.
+        // Usually no broker has expired. So search with the read lock first, which does not block
+        // route requests.
         if self.routes.read().expired(now_ms).is_empty() {
             return;
         }
 
-        // Search again under the same write lock as the removal. Otherwise a broker that registers
-        // between the search and the removal would be removed.
-        let (expired, notices) = {
+        // Search again, and remove the expired brokers, under one write lock. Otherwise a broker
+        // that registers between the search and the removal would be removed wrongly.
+        let (expired, min_broker_id_notices) = {
             let mut routes = self.routes.write();
             let expired = routes.expired(now_ms);
-            let notices = routes.unregister(&expired);
-            (expired, notices)
+            let min_broker_id_notices = routes.unregister(&expired);
+            (expired, min_broker_id_notices)
         };
 
-        // Close the connection of each expired broker. Despite its name, `closed_connection` is
-        // still open at this point.
+        // Close the connection of each expired broker. The field `closed_connection` has the id of
+        // that connection, which for an expired broker is still open.
         for broker in &expired {
             tracing::warn!(
                 "removed the broker {} of {} (brokerId {}), which has been silent for too long",
@@ -217,7 +217,7 @@ impl NamesrvState {
             }
         }
 
-        self.notify_min_broker_id_changed(notices);
+        self.notify_min_broker_id_changed(min_broker_id_notices);
     }
 
     /// Applies queued unregistrations until `shutdown`. All that are waiting are applied as one
@@ -279,9 +279,9 @@ impl NamesrvState {
         RemotingCommand::error(response::SYSTEM_ERROR, error.to_string())
     }
 
-    /// UPDATE_NAMESRV_CONFIG (318): applies `properties` to the running configuration, and saves it
-    /// to the configuration file. If the file cannot be written, the change still takes effect in
-    /// memory, and the response's remark says so.
+    /// UPDATE_NAMESRV_CONFIG (318): applies `properties` to the running configuration, and saves
+    /// the result to the configuration file. If the file cannot be written, the change still takes
+    /// effect in memory, and the response's remark says so.
     pub(crate) fn update_config(&self, properties: &Properties) -> RemotingCommand {
         let (new_config, warnings) = match self.config.load().updated(properties) {
             Ok(updated) => updated,
@@ -291,15 +291,17 @@ impl NamesrvState {
             Err(e) => return RemotingCommand::error(response::SYSTEM_ERROR, e.to_string()),
         };
 
+        // Rewrite the file. `to_file` needs the old content, because it copies the secrets from
+        // there.
         let path = new_config.config_store_path.clone();
-        let write_result = read_if_exists(&path).and_then(|old| {
-            let text = new_config.to_file(&old.unwrap_or_default());
+        let write_result = read_if_exists(&path).and_then(|old_content| {
+            let text = new_config.to_file(&old_content.unwrap_or_default());
             write_atomically(&path, text.map_err(std::io::Error::other)?.as_bytes())
         });
         self.config.store(Arc::new(new_config));
 
-        // The request succeeds in any case. Warnings and a failed write are logged and returned as
-        // the remark.
+        // From here on, the request succeeds. Warnings and a failed write are only logged and
+        // returned in the response's remark.
         let mut remarks: Vec<String> = warnings.iter().map(ToString::to_string).collect();
         if let Err(e) = write_result {
             remarks.push(format!(

@@ -58,6 +58,7 @@ pub struct OperatorMetrics {
 const DURATION_BUCKETS: [f64; 9] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 15.0];
 
 impl Default for OperatorMetrics {
+    /// Creates the operator's metrics, and registers each with its name and help text.
     fn default() -> Self {
         let metrics = Self {
             registry: Mutex::new(Registry::with_prefix("rocketcluster_operator")),

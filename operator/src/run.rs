@@ -92,10 +92,10 @@ fn spawn_signal_handler(shutdown: CancellationToken) -> std::io::Result<JoinHand
 /// Serves the probes and metrics, and runs the controllers whenever this replica is the leader.
 async fn serve(args: OperatorRunArgs) -> anyhow::Result<()> {
     let shutdown = CancellationToken::new();
-    let signals = spawn_signal_handler(shutdown.clone())?;
+    let signal_handler = spawn_signal_handler(shutdown.clone())?;
 
-    // Serve the probes before connecting. They report the operator as started once it has checked
-    // that it can list its resources.
+    // Serve the probes before connecting to Kubernetes. The probes report the operator as started
+    // only after `check_crds` has verified that it can list its resources.
     let metrics = Arc::new(OperatorMetrics::default());
     let health = Arc::new(OperatorHealth {
         metrics: metrics.clone(),
@@ -127,22 +127,28 @@ async fn serve(args: OperatorRunArgs) -> anyhow::Result<()> {
         "serving RocketClusters"
     );
 
-    // The three controllers run for one term as the leader, until `term` is cancelled.
-    let topics = Arc::new(topics::MetadataReconcileContext {
+    // Prepare the three controllers: for clusters, for topics, and for backups. `run_controllers`
+    // runs them for one term of leadership, which ends when `term` is cancelled.
+    let topics_context = Arc::new(topics::MetadataReconcileContext {
         context: context.clone(),
         brokers: Arc::new(RemotingMetadataAdmin::default()),
     });
-    let backups = Arc::new(backups::BackupReconcileContext {
+    let backups_context = Arc::new(backups::BackupReconcileContext {
         context: context.clone(),
         agents: Arc::new(backup_agent::HttpBackupAgentClient),
     });
-    let work = async |term: CancellationToken| {
+    let run_controllers = async |term: CancellationToken| {
         metrics.set_leader(true);
         let concurrency = args.concurrency;
         futures::future::join3(
             controller::run(context.clone(), &namespaces, term.clone()),
-            topics::run(topics.clone(), &namespaces, concurrency, term.clone()),
-            backups::run(backups.clone(), &namespaces, concurrency, term),
+            topics::run(
+                topics_context.clone(),
+                &namespaces,
+                concurrency,
+                term.clone(),
+            ),
+            backups::run(backups_context.clone(), &namespaces, concurrency, term),
         )
         .await;
         metrics.set_leader(false);
@@ -150,15 +156,16 @@ async fn serve(args: OperatorRunArgs) -> anyhow::Result<()> {
 
     let namespace = &args.pod_namespace;
     let lease = &args.lease_name;
-    let candidate = || LeaderElector::new(client.clone(), namespace, lease, &args.pod_name);
-    // `lead` returns true if the Lease was lost, and false at shutdown. After a loss, this replica
-    // becomes a candidate again: perhaps the API server was only slow.
-    while candidate().lead(shutdown.clone(), &work).await {
+    let new_elector = || LeaderElector::new(client.clone(), namespace, lease, &args.pod_name);
+    // `lead` waits for the Lease and then runs the controllers. It returns true if the Lease was
+    // lost, and false at shutdown. After a loss, this replica competes for the Lease again, because
+    // the API server may only have been slow.
+    while new_elector().lead(shutdown.clone(), &run_controllers).await {
         metrics.set_leader(false);
     }
 
     shutdown.cancel();
-    signals.await.context("signal handler")
+    signal_handler.await.context("signal handler")
 }
 
 async fn kubernetes_client() -> anyhow::Result<Client> {

@@ -102,8 +102,10 @@ impl CommonBenchArgs {
         Ok(())
     }
 
-    /// Returns the workload that the options describe. `local_broker` is the address of the local
-    /// cluster's broker that `--broker` names, or of its first broker without that option.
+    /// Returns the workload that the options describe.
+    ///
+    /// `local_broker` is the address of a broker in the local cluster: the broker that `--broker`
+    /// names, or the first broker if that option is absent.
     fn workload(
         &self,
         kind: BenchWorkloadKind,
@@ -111,8 +113,8 @@ impl CommonBenchArgs {
     ) -> Result<BenchWorkload> {
         self.validate()?;
 
-        // An explicit host:port takes precedence over a broker of the local cluster. A pod name
-        // that the local cluster does not have is passed on, so that `resolve` reports it.
+        // `--broker` is either a host:port, which is used as it is, or a pod name. If the local
+        // cluster has no such pod, the name is passed to `resolve`, which reports the error.
         let address = match self.broker.as_deref() {
             Some(address) if address.contains(':') => Some(address),
             pod_name => local_broker.as_deref().or(pod_name),
@@ -126,7 +128,7 @@ impl CommonBenchArgs {
             None => None,
         };
 
-        // `sends` supplies only the defaults for the remaining fields: `kind` overrides its kind.
+        // `BenchWorkload::sends` supplies the remaining fields, even if `kind` is not a send.
         Ok(BenchWorkload {
             kind,
             topic: self.topic.clone(),

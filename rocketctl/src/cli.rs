@@ -392,7 +392,8 @@ fn prepare_process(cli: &Cli) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Prepares the process, and dispatches to the implementation of the command.
+/// Sets up the process, including its signal handling and credentials, and then runs the selected
+/// command.
 fn run(cli: Cli) -> anyhow::Result<()> {
     prepare_process(&cli)?;
 
@@ -435,21 +436,22 @@ fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Quota(command) => block_on(admin::quota::run(global, command)),
         Command::User(command) => block_on(admin::user::run(global, command)),
         Command::Backup(command) => block_on(crate::backup::run(&command)),
-        Command::Health(args) => std::process::exit(block_on(admin::health::run(
-            &global.name_servers()?,
-            &args,
-        ))?),
+        Command::Health(args) => {
+            let exit_code = block_on(admin::health::run(&global.name_servers()?, &args))?;
+            std::process::exit(exit_code)
+        }
         Command::Console(args) => console::run(&global.name_servers()?, &args),
         #[cfg(target_os = "linux")]
         Command::Bench(command) => {
-            // Without a matching local broker, `bench` gets `None` and relies on its own options.
+            // Look for the broker in a running local cluster. Finding none is no error, because
+            // `bench` then takes its target from its own options.
             let local_target = global
                 .data_root()
                 .and_then(|root| local_broker(&root, global.local.as_deref(), command.broker()));
             crate::bench::run(&command, local_target.ok())
         }
-        // `MulticallProgram::pick` handles these commands. They only get here if options come
-        // before the command's name.
+        // Normally `MulticallProgram::pick` recognizes these commands by the first argument, and
+        // runs them. They reach this function only if an option precedes the command's name.
         Command::NameServer(_)
         | Command::Controller(_)
         | Command::Mqbroker(_)

@@ -158,12 +158,12 @@ pub(crate) fn run(name_servers: &str, args: &ConsoleArgs) -> Result<()> {
         ..console::ConsoleSettings::default()
     };
 
-    let console = ConsoleServer::open(args.listen, settings.clone())?;
+    let server = ConsoleServer::open(args.listen, settings.clone())?;
     crate::client::block_on(async {
         // Install the signal handlers before printing the URL, because a script may send a signal
         // as soon as it sees that line.
         let stop_requested = crate::signals::stop_signal()?;
-        say!("{} shows {name_servers}", console.url());
+        say!("{} shows {name_servers}", server.url());
         if !args.listen.ip().is_loopback() && !settings.requires_sign_in {
             eprintln!(
                 "warning: without --sign-in, anyone who can reach this address can read all messages{}",
@@ -176,7 +176,7 @@ pub(crate) fn run(name_servers: &str, args: &ConsoleArgs) -> Result<()> {
         }
 
         tokio::select! {
-            served = console.serve(name_servers) => served,
+            served = server.serve(name_servers) => served,
             _ = stop_requested => Ok(()),
         }
     })

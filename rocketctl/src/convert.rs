@@ -174,18 +174,20 @@ struct LegacyCluster<'a> {
 }
 
 impl LegacyCluster<'_> {
-    /// Builds the fields of the new spec that do not depend on how the old cluster was deployed:
-    /// `spec.mode` and `spec.broker`. Adds a warning for each setting that changes.
+    /// Builds `spec.mode` and `spec.broker` of the new RocketCluster. These fields do not depend on
+    /// how the old cluster was deployed. Adds a warning for each setting that differs from the old
+    /// cluster.
     fn build_spec(&mut self) -> Map<String, Value> {
-        let (mut config, is_sync) = self.read_broker_confs();
+        let (mut config, is_sync_replication) = self.read_broker_confs();
         self.remove_security_keys(&mut config);
 
-        // Choose the mode and the number of brokers in each group, which includes the master.
-        let mut failover = None;
+        // Choose the mode and the number of brokers in each group. That number includes the master.
+        let mut failover_settings = None;
         let (mode, replicas_per_group) = match (self.election, self.slaves_per_broker_group) {
             (MasterElectionBackend::Controller, slaves) => {
-                let (mode, settings) = self.convert_controller_mode(&mut config, is_sync);
-                failover = Some(settings);
+                let (mode, settings) =
+                    self.convert_controller_mode(&mut config, is_sync_replication);
+                failover_settings = Some(settings);
                 if slaves == 0 {
                     self.warnings
                         .push("each group gets a slave, because failover needs one".to_owned());
@@ -199,7 +201,9 @@ impl LegacyCluster<'_> {
                 ("single-master", 1)
             }
             (MasterElectionBackend::None, 0) => ("multi-master", 1),
-            (MasterElectionBackend::None, slaves) if is_sync => ("2m-2s-sync", slaves + 1),
+            (MasterElectionBackend::None, slaves) if is_sync_replication => {
+                ("2m-2s-sync", slaves + 1)
+            }
             (MasterElectionBackend::None, slaves) => ("2m-2s-async", slaves + 1),
         };
 
@@ -207,8 +211,8 @@ impl LegacyCluster<'_> {
         let mut spec = Map::new();
         spec.insert("mode".to_owned(), mode.into());
         spec.insert("broker".to_owned(), broker);
-        if let Some(failover) = failover {
-            spec["broker"]["failover"] = failover;
+        if let Some(failover_settings) = failover_settings {
+            spec["broker"]["failover"] = failover_settings;
         }
         spec
     }
@@ -306,12 +310,13 @@ impl LegacyCluster<'_> {
         ("2m-2s-sync", json!({"dataDurability": durability}))
     }
 
-    /// Wraps `spec` in a RocketCluster, after adjusting the number of name servers and the name.
+    /// Wraps `spec` in a RocketCluster object. Adjusts the number of name servers and the object's
+    /// name where a RocketCluster requires that.
     fn into_converted(self, mut spec: Map<String, Value>) -> ConvertedCluster {
         let mut warnings = self.warnings;
 
-        // With failover, the name servers elect the masters by majority, so there must be 3 or 5 of
-        // them. `old_replicas` is 0 if the old number is unknown.
+        // In controller mode, the name servers elect the masters by majority, so there must be 3 or
+        // 5 name servers. `old_replicas` is 0 if their old number is unknown.
         if self.election == MasterElectionBackend::Controller {
             let old_replicas = spec
                 .get("nameServer")
@@ -400,26 +405,33 @@ fn set_field(spec: &mut Map<String, Value>, part: &str, field: &str, value: Opti
 }
 
 /// Converts the settings that the old operator's `Broker` and `NameService` have in common:
-/// resources, pod settings and storage. `object` is one of the two, and `part` is its counterpart
-/// in `spec`. Settings that cannot be converted become warnings.
-fn add_common(
+/// resources, pod settings and storage. Settings that cannot be converted become warnings.
+///
+/// `object` is the `Broker` or the `NameService`. The results go into the field `component` of
+/// `spec`, which is "broker" or "nameServer".
+fn add_common_settings(
     spec: &mut Map<String, Value>,
-    part: &str,
+    component: &str,
     object: &Value,
     warnings: &mut Vec<String>,
 ) {
     let old_spec = &object["spec"];
     let kind = object["kind"].as_str().unwrap_or_default();
-    let title = format!("{kind} {}", name_of(object));
+    let object_label = format!("{kind} {}", name_of(object));
 
-    set_field(spec, part, "resources", Some(old_spec["resources"].clone()));
-    set_field(spec, part, "pod", Some(pod_settings(old_spec).into()));
+    set_field(
+        spec,
+        component,
+        "resources",
+        Some(old_spec["resources"].clone()),
+    );
+    set_field(spec, component, "pod", Some(pod_settings(old_spec).into()));
 
     match old_spec["storageMode"].as_str() {
         Some("StorageClass") => {
             set_field(
                 spec,
-                part,
+                component,
                 "storage",
                 storage(&old_spec["volumeClaimTemplates"][0]),
             );
@@ -427,17 +439,17 @@ fn add_common(
         Some("HostPath") => {
             let path = old_spec["hostPath"].as_str().unwrap_or_default();
             warnings.push(format!(
-                "{title}: the data in {path} on the nodes is not used; the pods get volume claims of the default size, so set storage.size"
+                "{object_label}: the data in {path} on the nodes is not used; the pods get volume claims of the default size, so set storage.size"
             ));
         }
         _ => warnings.push(format!(
-            "{title}: its data used to be deleted with each pod; it is now kept in volume claims of the default size, so set storage.size"
+            "{object_label}: its data used to be deleted with each pod; it is now kept in volume claims of the default size, so set storage.size"
         )),
     }
 
     if old_spec["hostNetwork"] == true {
         warnings.push(format!(
-            "{title}: hostNetwork: clients outside the Kubernetes cluster used the node addresses, but the new cluster has different addresses"
+            "{object_label}: hostNetwork: clients outside the Kubernetes cluster used the node addresses, but the new cluster has different addresses"
         ));
     }
 
@@ -449,14 +461,14 @@ fn add_common(
         .collect();
     if !variable_names.is_empty() {
         warnings.push(format!(
-            "{title}: the environment variables {} are left out; they configured the start script and the JVM, which the new images do not have",
+            "{object_label}: the environment variables {} are left out; they configured the start script and the JVM, which the new images do not have",
             variable_names.join(", ")
         ));
     }
 }
 
-/// Converts a `Broker` of apache/rocketmq-operator, together with its `NameService` if there is
-/// one. `objects` are searched for the ConfigMaps that the brokers mount.
+/// Converts a `Broker` object of apache/rocketmq-operator, together with its `NameService` if there
+/// is one. `objects` are all input objects, and include the ConfigMaps that the brokers mount.
 fn convert_broker(
     broker: &Value,
     name_service: Option<&Value>,
@@ -480,15 +492,15 @@ fn convert_broker(
     old.broker_confs = config_files(&old_spec["volumes"], objects, &mut old.warnings);
 
     let mut new_spec = old.build_spec();
-    // The old operator named the brokers after the object. Keep these names, so that producers and
-    // stored offsets still refer to the right brokers.
+    // The old operator used the name of the `Broker` object as the prefix of the broker names. Keep
+    // these names, so that producers and stored offsets still refer to the right brokers.
     set_field(&mut new_spec, "broker", "namePrefix", Some(name.into()));
-    add_common(&mut new_spec, "broker", broker, &mut old.warnings);
+    add_common_settings(&mut new_spec, "broker", broker, &mut old.warnings);
 
     if let Some(service) = name_service {
         let replicas = service["spec"]["size"].clone();
         set_field(&mut new_spec, "nameServer", "replicas", Some(replicas));
-        add_common(&mut new_spec, "nameServer", service, &mut old.warnings);
+        add_common_settings(&mut new_spec, "nameServer", service, &mut old.warnings);
     }
 
     if old_spec["nameServers"]
@@ -561,28 +573,28 @@ struct LegacyNames {
     cluster: Option<String>,
 }
 
-/// Fills in the topology and configuration of `old` from the StatefulSets of its brokers, and
-/// returns the names that the brokers use.
+/// Fills in the topology and configuration of `old` from the StatefulSets of its brokers. Returns
+/// the cluster name and the broker names that their config files set.
 fn read_broker_sets<'a>(
     old: &mut LegacyCluster<'a>,
     broker_sets: &[&Value],
     objects: &'a [Value],
 ) -> LegacyNames {
     let mut names = LegacyNames::default();
-    let mut masters: i64 = 0;
-    let mut slaves: i64 = 0;
+    let mut master_count: i64 = 0;
+    let mut slave_count: i64 = 0;
 
     for set in broker_sets {
         let replicas = set["spec"]["replicas"].as_i64().unwrap_or(1);
         let volumes = &set["spec"]["template"]["spec"]["volumes"];
         let files = config_files(volumes, objects, &mut old.warnings);
-        let value = |key: &str| find_property(&files, key);
+        let property = |key: &str| find_property(&files, key);
 
         for (key, election) in [
             ("enableDLegerCommitLog", MasterElectionBackend::DLedger),
             ("enableControllerMode", MasterElectionBackend::Controller),
         ] {
-            if value(key).as_deref() == Some("true") {
+            if property(key).as_deref() == Some("true") {
                 old.election = election;
             }
         }
@@ -590,36 +602,37 @@ fn read_broker_sets<'a>(
         // Without elections, `brokerRole` says whether these replicas are slaves. With elections,
         // count all replicas as masters for now; the counts are corrected after the loop.
         if old.election == MasterElectionBackend::None
-            && value("brokerRole").as_deref() == Some("SLAVE")
+            && property("brokerRole").as_deref() == Some("SLAVE")
         {
-            slaves += replicas;
+            slave_count += replicas;
             continue;
         }
 
-        // The names come from the masters' files, and the settings from the first master's.
-        masters += replicas;
-        names.brokers.extend(value("brokerName"));
+        // The names come from the config files of all masters. The other settings come from the
+        // config files of the first master.
+        master_count += replicas;
+        names.brokers.extend(property("brokerName"));
         if names.cluster.is_none() {
-            names.cluster = value("brokerClusterName");
+            names.cluster = property("brokerClusterName");
         }
         if old.broker_confs.is_empty() {
             old.broker_confs = files;
         }
     }
 
-    // With elections, there is one master for each `brokerName`, however the members of a group
-    // are spread over StatefulSets.
+    // With elections, there is one master for each `brokerName`, no matter how the members of a
+    // group are spread over StatefulSets.
     if old.election != MasterElectionBackend::None {
-        let members = masters + slaves;
-        masters = i64::try_from(names.brokers.len()).unwrap_or(1).max(1);
-        slaves = (members - masters).max(0);
+        let members = master_count + slave_count;
+        master_count = i64::try_from(names.brokers.len()).unwrap_or(1).max(1);
+        slave_count = (members - master_count).max(0);
     }
 
     // Each master has one group. All new groups have the same size, so round the number of slaves
     // per group up.
-    let groups = masters.max(1);
+    let groups = master_count.max(1);
     old.broker_group_count = groups;
-    old.slaves_per_broker_group = (slaves + groups - 1) / groups;
+    old.slaves_per_broker_group = (slave_count + groups - 1) / groups;
     names
 }
 
@@ -627,36 +640,38 @@ fn read_broker_sets<'a>(
 /// `None` if no StatefulSet runs a broker.
 fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedCluster> {
     let broker_sets = stateful_sets_running(objects, "mqbroker");
-    let first_set = *broker_sets.first()?;
+    let first_broker_set = *broker_sets.first()?;
     let mut old = LegacyCluster {
-        name: name_of(first_set).to_owned(),
+        name: name_of(first_broker_set).to_owned(),
         ..LegacyCluster::default()
     };
     let names = read_broker_sets(&mut old, &broker_sets, objects);
     let mut new_spec = old.build_spec();
 
     // Keep the old cluster name and broker names: a migration needs them, and they cannot be
-    // changed later. The broker names can be kept only if each group has exactly one.
+    // changed later.
     let cluster_name = names
         .cluster
         .unwrap_or_else(|| DEFAULT_CLUSTER_NAME.to_owned());
     new_spec.insert("clusterName".to_owned(), cluster_name.into());
     remove_name_keys(&mut new_spec);
+
+    // The broker names can be kept only if each broker group has exactly one name.
     if i64::try_from(names.brokers.len()) == Ok(old.broker_group_count) {
         set_field(&mut new_spec, "broker", "names", Some(json!(names.brokers)));
     } else {
-        let prefix = name_of(first_set);
+        let prefix = name_of(first_broker_set);
         set_field(&mut new_spec, "broker", "namePrefix", Some(prefix.into()));
         old.warnings.push(format!(
             "the files do not have one brokerName for each group, so they become {prefix}-0 and so on; for a migration, list the old names in spec.broker.names"
         ));
     }
 
-    add_from_stateful_set(&mut new_spec, "broker", first_set);
-    if let Some(servers) = stateful_sets_running(objects, "mqnamesrv").first() {
-        let replicas = servers["spec"]["replicas"].clone();
+    add_from_stateful_set(&mut new_spec, "broker", first_broker_set);
+    if let Some(name_server_set) = stateful_sets_running(objects, "mqnamesrv").first() {
+        let replicas = name_server_set["spec"]["replicas"].clone();
         set_field(&mut new_spec, "nameServer", "replicas", Some(replicas));
-        add_from_stateful_set(&mut new_spec, "nameServer", servers);
+        add_from_stateful_set(&mut new_spec, "nameServer", name_server_set);
     }
 
     old.warnings

@@ -102,22 +102,22 @@ impl GlobalArgs {
         })
     }
 
-    /// The TLS properties from the environment, followed by the properties that the `--tls*`
-    /// options imply.
+    /// Returns the TLS system properties as key-value pairs: first the properties from the
+    /// environment, then the properties that the `--tls*` options imply.
     fn tls_options(&self) -> anyhow::Result<Vec<(String, String)>> {
-        // Upstream's `mqadmin` gets its TLS settings from JAVA_OPT and JAVA_OPT_EXT, so read only
-        // these. Ignore the JVM's own variables, such as JAVA_TOOL_OPTIONS, because in a user's
+        // Read only JAVA_OPT and JAVA_OPT_EXT, from which Apache's `mqadmin` gets its TLS settings.
+        // The JVM's own variables, such as JAVA_TOOL_OPTIONS, are ignored, because in a user's
         // shell they are meant for other programs.
-        let (system_properties, _) = JvmSystemProperties::from_environment(|name| {
+        let (system_properties, _warnings) = JvmSystemProperties::from_environment(|name| {
             if name.starts_with("JAVA_OPT") {
                 std::env::var(name).ok()
             } else {
                 None
             }
         })?;
-        let mut options = system_properties.tls();
+        let mut properties = system_properties.tls();
 
-        let mut set = |key: &str, value: &str| options.push((key.to_owned(), value.to_owned()));
+        let mut set = |key: &str, value: &str| properties.push((key.to_owned(), value.to_owned()));
         if self.tls || self.tls_dir.is_some() {
             set("tls.enable", "true");
         }
@@ -134,7 +134,7 @@ impl GlobalArgs {
             set("tls.extraTrustCertPath", &file.display().to_string());
         }
 
-        Ok(options)
+        Ok(properties)
     }
 
     /// The TLS context for connections to servers, or `None` if TLS is off.

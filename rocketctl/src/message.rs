@@ -162,9 +162,10 @@ pub(crate) async fn writable_queues(
 
 /// Selects the queue for the message group `key` from `queues`, which must not be empty.
 ///
-/// If the topic has a placement for its message groups, the result is the queue that brokers choose
-/// for gRPC clients. If it has none, or its settings cannot be queried, the result is the queue
-/// that upstream's `SelectMessageQueueByHash` chooses.
+/// A topic may have a *placement*, which is a setting that maps each message group to a fixed
+/// queue. The result is then the same queue that brokers choose for gRPC clients. If the topic has
+/// no placement, or its settings cannot be queried, the result is the queue that upstream's
+/// `SelectMessageQueueByHash` chooses.
 async fn message_group_queue(
     admin: &AdminClient,
     queues: &[(MessageQueue, String)],
@@ -172,15 +173,16 @@ async fn message_group_queue(
 ) -> Result<MessageQueue> {
     match admin.order_queues(queues, is_placed).await {
         Ok(Some(order_queues)) => {
-            let (broker, id) = order_queues
+            let (broker, queue_id) = order_queues
                 .owner(key)
                 .context("the topic has no writable queue")?;
-            return Ok(MessageQueue::new(&queues[0].0.topic, broker, id));
+            let (any_queue, _) = &queues[0];
+            return Ok(MessageQueue::new(&any_queue.topic, broker, queue_id));
         }
         // The topic has no placement.
         Ok(None) => {}
         Err(error) => match error.code() {
-            // RocketMQ 4 does not support this request.
+            // RocketMQ 4 does not support the query for the topic's settings.
             Some(response_code::REQUEST_CODE_NOT_SUPPORTED) => {}
             // The user may send to the topic, but not read its settings.
             Some(response_code::NO_PERMISSION) => {
@@ -197,8 +199,9 @@ async fn message_group_queue(
     Ok(queues[index].0.clone())
 }
 
-/// Runs the `send` command. Fails at the first message that cannot be sent. It also fails, after
-/// sending all messages, if a broker stored some of them with a status other than `SEND_OK`.
+/// Runs the `send` command. The command fails at the first message that cannot be sent. If a broker
+/// stores a message with a status other than `SEND_OK`, the command sends the remaining messages
+/// and fails at the end.
 pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
     let admin = admin(name_servers);
     let queues = writable_queues(&admin, &args.topic).await?;
@@ -225,6 +228,7 @@ pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
         extra_properties.insert(LITE_TOPIC_PROPERTY.to_owned(), name.clone());
     }
 
+    // The clock serves as an arbitrary index of the first queue.
     let mut producer = CliProducer {
         pinned_queue,
         first_queue_index: usize::try_from(now_ms()).unwrap_or(0),
@@ -237,7 +241,8 @@ pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
         route_fetched_at: Instant::now(),
     };
 
-    // Print the count for `--quiet` even if sending failed partway, and only then return the error.
+    // `--quiet` prints only the number of acknowledged messages. Print that number even if sending
+    // has failed partway, and return the error afterwards.
     let result = producer.send_all().await;
     let unacknowledged: u64 = producer.unacknowledged_by_status.values().sum();
     if args.quiet {
@@ -337,7 +342,8 @@ impl CliProducer<'_> {
         let message_id = unique_id(self.sent_count);
         let properties = self.message_properties(&message_id);
 
-        // Use the queues round-robin, starting at a different one in each run of the command.
+        // Use the queues round-robin. `first_queue_index` differs between runs of the command, so
+        // that the runs do not all start with the same queue.
         let start_index = self
             .first_queue_index
             .wrapping_add(usize::try_from(self.sent_count).unwrap_or(0));
@@ -346,8 +352,8 @@ impl CliProducer<'_> {
         let is_refresh_due = self.route_fetched_at.elapsed() >= ROUTE_REFRESH_INTERVAL;
         let has_just_refreshed = is_refresh_due && self.refresh_route().await.is_ok();
 
-        // A failure may be due to an outdated route. Unless the route was just refreshed, refresh
-        // it and try once more.
+        // A send may fail because the route is outdated. In that case, refresh the route and send
+        // once more, unless the route was just refreshed above.
         let (queue, sent) = match self
             .send_with_failover(start_index, &properties, body)
             .await
@@ -372,7 +378,7 @@ impl CliProducer<'_> {
         }
 
         let SendResult { status, header } = sent;
-        let value = json!({
+        let result_json = json!({
             "status": status, "msgId": message_id, "offsetMsgId": header.msg_id,
             "brokerName": queue.broker_name, "queueId": header.queue_id, "queueOffset": header.queue_offset,
         });
@@ -384,11 +390,12 @@ impl CliProducer<'_> {
                 header.queue_offset
             )
         };
-        args.output.show(&value, print_line)
+        args.output.show(&result_json, print_line)
     }
 
-    /// Tries a few queues, beginning at index `start`, until a master accepts the message. If a
-    /// queue is pinned, only that queue is tried.
+    /// Tries to send the message to a few queues in turn, beginning at index `start`, until a
+    /// master accepts the message. If the producer is pinned to one queue to keep its messages in
+    /// order, only that queue is tried.
     ///
     /// Returns the queue that received the message and the broker's response, or else the error of
     /// the last attempt.
@@ -416,7 +423,7 @@ impl CliProducer<'_> {
                 };
                 (index.with_context(unwritable)?, 1)
             }
-            // `failover_queues` limits the number of attempts itself.
+            // `failover_queues` yields only a few queues, so no further limit is needed.
             None => (start, usize::MAX),
         };
 
@@ -518,8 +525,9 @@ enum CliConsumerEvent {
     Failed(MessageQueue, anyhow::Error),
 }
 
-/// Runs the `consume` command: prints the messages of a topic until the end that `args` selects, or
-/// until SIGTERM or SIGINT.
+/// Runs the `consume` command, which prints the messages of a topic. The command ends after
+/// `--count` messages, or on SIGTERM or SIGINT. With `--from-first`, and without `--follow` or
+/// `--count`, it also ends once all queues have been read to their end.
 pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()> {
     let admin = admin(name_servers);
 
@@ -531,8 +539,8 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
         .filter(|t| !t.is_empty() && t != "*")
         .collect();
 
-    // The group's offsets also move past the messages that the filter hides, so its other members
-    // will never receive them.
+    // The group's offsets also move past the messages that the tag filter hides, so the group's
+    // other members will never receive those messages. Ask the user to confirm that.
     if let Some(group) = &args.group
         && !tags.is_empty()
     {
@@ -541,9 +549,11 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
     }
 
     let stop_request = crate::signals::stop_signal()?;
-    // `from_first` applies only to queues in which the group has no offset. If the group has
-    // offsets in other queues, it has consumed this topic before, and starting at the end would
-    // make it skip messages. In that case, start at the beginning even without `--from-first`.
+
+    // `from_first` decides where to start in a queue for which the group has no offset. A group
+    // with offsets in other queues has consumed this topic before, and would skip messages if it
+    // started at the end. Such a group therefore starts at the beginning even without
+    // `--from-first`.
     let from_first = match &args.group {
         Some(group) if !args.from_first => has_offsets(&admin, group, &args.topic).await?,
         _ => args.from_first,
@@ -619,8 +629,9 @@ struct QueueReaders {
 }
 
 impl QueueReaders {
-    /// Stops the readers of queues that are no longer assigned or have moved to another address,
-    /// and starts the missing readers.
+    /// Brings the reader tasks in line with `assigned`, which maps each assigned queue to its
+    /// broker's address. Stops the reader of a queue that is no longer assigned or has a new
+    /// address, and starts a reader for each queue that has none.
     fn reassign(
         &mut self,
         consumer: &Arc<CliConsumer>,
@@ -631,8 +642,9 @@ impl QueueReaders {
             let is_still_assigned = assigned.get(queue) == Some(address);
             if !is_still_assigned {
                 task.abort();
-                // Without a group, nobody else reads the rest of this queue, so record it as
-                // failed. In a group, another member takes over.
+                // In a consumer group, another member takes over the queue. Without a group, nobody
+                // reads the rest of the queue, so record the queue as failed unless it was read to
+                // its end.
                 if !consumer.has_explicit_group && !self.ended.contains(queue) {
                     self.failed.insert(queue.clone());
                 }
@@ -691,8 +703,8 @@ async fn print_messages(
                 Ok(assigned) => readers.reassign(consumer, assigned, &event_sender),
                 Err(e) if is_forbidden(&e) => return Err(forbidden(&args.topic, e)),
                 Err(e) => {
-                    // The assignment is retried at the next tick. Only a command that reads just
-                    // the existing messages gives up, and only if it has not begun to read.
+                    // Normally, retry the assignment at the next tick. Give up only if the command
+                    // is to stop at the end of the queues and has not begun to read.
                     let has_no_readers = readers.tasks.is_empty();
                     let has_not_begun = has_no_readers && printed_count == 0;
                     if stops_at_end && has_not_begun {
@@ -713,8 +725,8 @@ async fn print_messages(
                     print_message(&queue.broker_name, &message, args.output)?;
                     printed_count += 1;
 
-                    // Commit only if the queue is still assigned to this member. Otherwise the
-                    // offset could overwrite the progress of the queue's new owner.
+                    // Commit the offset only if the queue is still assigned to this consumer.
+                    // Otherwise the commit could overwrite the progress of the queue's new owner.
                     if consumer.has_explicit_group
                         && let Some((address, _)) = readers.tasks.get(&queue)
                     {
@@ -737,8 +749,9 @@ async fn print_messages(
             },
         }
 
-        // A queue that left the route before its end has no reader any more, but remains in
-        // `failed`. The output is then incomplete.
+        // The command is done when all current readers have reached their end. However, a queue may
+        // have left the route before it was read to its end. Such a queue has no reader any more
+        // and is listed in `readers.failed`, so the output is incomplete.
         if stops_at_end && readers.have_all_ended() {
             if let Some(queue) = readers.failed.first() {
                 bail!("the messages of {} could not be read", queue.broker_name);
@@ -771,22 +784,24 @@ fn forbidden(topic: &str, refusal: anyhow::Error) -> anyhow::Error {
 
 /// Prints one consumed message, and flushes the output so that a reader of a pipe sees it at once.
 fn print_message(broker: &str, message: &MessageExt, format: OutputFormat) -> Result<()> {
-    let value = json!({
+    let body = shown_body(message, usize::MAX); // `usize::MAX` shows the body in full.
+    let message_json = json!({
         "topic": message.topic, "brokerName": broker, "queueId": message.queue_id, "queueOffset": message.queue_offset,
         "msgId": message.properties.get("UNIQ_KEY").unwrap_or(&message.msg_id), "offsetMsgId": message.msg_id,
         "bornTimestamp": message.born_timestamp, "storeTimestamp": message.store_timestamp,
-        "properties": message.properties, "body": shown_body(message, usize::MAX),
+        "properties": message.properties, "body": body,
     });
 
     match format {
-        // One line for each message, so that programs can read the output.
-        OutputFormat::Json => say!("{}", sanitize(&value.to_string())),
+        // Print the JSON of each message on a single line, so that programs can read the output
+        // line by line.
+        OutputFormat::Json => say!("{}", sanitize(&message_json.to_string())),
         OutputFormat::Yaml => {
             say!("---");
-            format.print(&value)?;
+            format.print(&message_json)?;
         }
         OutputFormat::Table => {
-            let tag = message
+            let tag_prefix = message
                 .properties
                 .get(property::TAGS)
                 .map(|t| format!("[{t}] "))
@@ -796,7 +811,7 @@ fn print_message(broker: &str, message: &MessageExt, format: OutputFormat) -> Re
                 time(message.store_timestamp),
                 message.queue_id,
                 message.queue_offset,
-                sanitize(&(tag + &shown_body(message, usize::MAX)))
+                sanitize(&(tag_prefix + &body))
             );
         }
     }
@@ -805,9 +820,9 @@ fn print_message(broker: &str, message: &MessageExt, format: OutputFormat) -> Re
 }
 
 impl CliConsumer {
-    /// The queues to read, with the addresses of their brokers: all queues of the topic or, in a
-    /// consumer group, this member's share. In a group, the call also sends the heartbeats that
-    /// keep this member registered.
+    /// Returns the queues to read, with the addresses of their brokers. Without a consumer group,
+    /// these are all queues of the topic. In a consumer group, they are this member's share, and
+    /// the call also sends the heartbeats that keep this member registered.
     async fn assigned_queues(&self) -> Result<BTreeMap<MessageQueue, String>> {
         let route = self.admin.require_route(&self.topic).await?;
         let mut queues = read_queues(&route, &self.topic);
@@ -828,9 +843,9 @@ impl CliConsumer {
             };
             let request = RemotingCommand::request(request_code::GET_CONSUMER_LIST_BY_GROUP)
                 .with_header(&header);
-            let list: GetConsumerListByGroupResponseBody =
+            let member_list: GetConsumerListByGroupResponseBody =
                 self.admin.call(broker, request).await?.json()?;
-            members.extend(list.consumer_id_list);
+            members.extend(member_list.consumer_id_list);
         }
 
         // Every member divides the same sorted queues among the same sorted members, so the shares
@@ -848,13 +863,13 @@ impl CliConsumer {
             topic: self.topic.clone(),
             sub_string: self.expression.clone(),
             tags_set: self.tags.clone(),
-            code_set: self.tags.iter().map(|t| java_string_hash(t)).collect(),
+            code_set: self.tags.iter().map(|tag| java_string_hash(tag)).collect(),
             expression_type: "TAG".to_owned(),
             sub_version: now_ms(),
             ..SubscriptionData::default()
         };
 
-        let data = ConsumerData {
+        let consumer_data = ConsumerData {
             group_name: self.group.clone(),
             consume_type: ConsumeType::ConsumePassively,
             message_model: MessageModel::Clustering,
@@ -869,7 +884,7 @@ impl CliConsumer {
 
         HeartbeatData {
             client_id: self.client_id.clone(),
-            consumer_data_set: vec![data],
+            consumer_data_set: vec![consumer_data],
             ..HeartbeatData::default()
         }
     }
@@ -968,7 +983,7 @@ impl CliConsumer {
             response_code::SUCCESS => {
                 let response_header: PullMessageResponseHeader = response.header()?;
                 let messages = records(&response.body)
-                    .map(|r| Ok(MessageExt::from(&r?)))
+                    .map(|record| Ok(MessageExt::from(&record?)))
                     .collect::<Result<Vec<_>>>()?;
                 Ok((messages, response_header.next_begin_offset))
             }
@@ -1014,9 +1029,9 @@ async fn read(
     }
 }
 
-/// Pulls one batch from `offset`, or from the consumer's starting point if that is `None`, and
-/// sends its messages to `events`. If the queue has no message at that offset yet, an `End` event
-/// is sent first.
+/// Pulls one batch of messages from `queue`, and sends the messages to `events`. The pull starts at
+/// `offset`, or at the consumer's starting point if `offset` is `None`. If the queue has no message
+/// there yet, an `End` event is sent before the pull.
 ///
 /// Returns the next offset, or `None` if `events` is closed.
 async fn read_batch(

@@ -100,11 +100,11 @@ pub(crate) fn exit_with_supervisor() -> Result<()> {
     Ok(())
 }
 
-/// `mqshutdown namesrv|broker|controller`: sends SIGTERM to every such process of this user, as
-/// upstream's script does. Fails if no process was signalled.
+/// `mqshutdown namesrv|broker|controller`: sends SIGTERM to all of the current user's processes
+/// that run the named server, as upstream's script does. Fails if no process was signalled.
 ///
-/// Pods of a local cluster are left out, because their supervisor would restart them;
-/// `rocketctl down` stops them.
+/// Servers that belong to a local cluster are skipped, because the cluster's supervisor would
+/// restart them. They are stopped with `rocketctl down`.
 fn shutdown(args: &[OsString]) -> Result<()> {
     let server_name = match args.get(1).and_then(|a| a.to_str()) {
         Some("namesrv") => "mqnamesrv",
@@ -120,7 +120,7 @@ fn shutdown(args: &[OsString]) -> Result<()> {
         _ => bail!("usage: mqshutdown namesrv | broker | controller"),
     };
 
-    let mut stopped_count = 0;
+    let mut signalled_count = 0;
     let mut supervised_count = 0;
     let processes =
         std::fs::read_dir("/proc").context("cannot list processes; this needs /proc")?;
@@ -151,11 +151,11 @@ fn shutdown(args: &[OsString]) -> Result<()> {
                 "Send shutdown request to {server_name}({}) OK",
                 pid.as_raw_nonzero()
             );
-            stopped_count += 1;
+            signalled_count += 1;
         }
     }
 
-    match (stopped_count, supervised_count) {
+    match (signalled_count, supervised_count) {
         (0, 0) => bail!("No {server_name} running."),
         (0, _) => {
             bail!(

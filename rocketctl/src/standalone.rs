@@ -171,23 +171,24 @@ impl ReadinessProbe for AdvertisedAddresses {
     }
 }
 
-/// Runs the servers until SIGTERM or SIGINT.
+/// Runs a name server, a broker and the console in this process, until SIGTERM or SIGINT.
 pub(crate) fn run(args: &StandaloneArgs) -> Result<()> {
     broker::cli::init_logging();
 
-    // These values are only defaults, which the configuration file and the environment override.
+    // The closure sets only defaults. The configuration file and the environment override them.
     let settings = broker::cli::embedded_settings(args.config.as_deref(), |config| {
         *config = BrokerConfig {
             broker_name: "broker-a".to_owned(),
             store_path_root_dir: args.dir.join("store").display().to_string(),
             mapped_file_size_commit_log: LOG_FILE_BYTES,
             use_endpoint_port_from_request: true,
-            // There is no other broker to which consumers could move.
+            // Do not wait at shutdown for consumers to move away, because there is no other broker.
             shutdown_drain_ms: 0,
             ..config.clone()
         };
-        // The console lets anyone make changes, so listen only on loopback by default. A container
-        // must listen on all addresses, and its published ports control who can reach it.
+        // Without access control, anyone can make changes in the console, so listen only on
+        // loopback by default. In a container, however, the servers must listen on all addresses.
+        // There, the published ports control who can reach them.
         if !container::is_in_image() {
             config.bind_address = Ipv4Addr::LOCALHOST.to_string();
         }
@@ -223,7 +224,8 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
         ..AdvertisedAddresses::default()
     });
 
-    // Bind the console's port now, but serve it only once the topics and groups exist.
+    // Bind the console's port now. The console starts serving only after the topics and groups have
+    // been created.
     let console = ConsoleServer::open(
         SocketAddr::new(settings.bind_address, args.console_port),
         console::ConsoleSettings {
@@ -235,6 +237,7 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
 
     let name_server = start_name_server(args, &settings, Arc::clone(&addresses)).await?;
     settings.raw_config.namesrv_addr = reachable_address(name_server.address()).to_string();
+    // The broker answers `GET /readyz` according to `addresses.is_ready`, which is set below.
     settings.readiness = Some(Arc::clone(&addresses) as _);
     let broker = Broker::start(settings).await?;
 
@@ -249,7 +252,8 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
 
         addresses.is_ready.store(true, Ordering::Release);
         broker::cli::serve_health_check(&broker, Some(config.namesrv_addr.clone()));
-        // Print upstream's boot line too, because tests written for upstream's image wait for it.
+        // Also print the line that Apache RocketMQ prints after its start, because tests written
+        // for its container image wait for that line.
         tell!("{}", broker::cli::boot_line(&broker));
         tell!(
             "{READY_LINE}: name server on port {}, broker on {}, gRPC on {}, console on {console_port}",
@@ -309,8 +313,8 @@ fn reachable_address(listening: SocketAddr) -> SocketAddr {
 /// Creates the topics and groups given with `--topic` and `--group`, and returns once the name
 /// server has the routes of the topics.
 ///
-/// A topic or group that exists from an earlier run keeps the settings that the options do not
-/// specify, and a topic never loses read queues.
+/// A topic or group may already exist from an earlier run. It then keeps each setting that the
+/// options do not specify. A topic's number of read queues is never reduced.
 async fn create_topics_and_groups(args: &StandaloneArgs, broker: &Broker) -> Result<()> {
     let node = &broker.state.node;
     tokio::time::timeout(SETUP_TIMEOUT, node.registrar.wait_registered())
@@ -319,7 +323,8 @@ async fn create_topics_and_groups(args: &StandaloneArgs, broker: &Broker) -> Res
 
     let address = reachable_address(node.listen_address()).to_string();
 
-    // Sign the requests with the user's credentials, or else with the broker's own.
+    // Sign the requests with the credentials that the user has supplied. If there are none, use the
+    // broker's internal credentials.
     let mut client_config = crate::client::client(&address);
     client_config.credentials = client_config
         .credentials
@@ -330,7 +335,8 @@ async fn create_topics_and_groups(args: &StandaloneArgs, broker: &Broker) -> Res
     )
     .with_timeout(SETUP_TIMEOUT);
 
-    // Create the groups first, so that everything is usable as soon as the last topic appears.
+    // Create the groups before the topics. A client that waits for the last topic to appear can
+    // then use all groups too.
     for requested in &args.groups {
         let name = &requested.group_name;
         admin
@@ -345,8 +351,8 @@ async fn create_topics_and_groups(args: &StandaloneArgs, broker: &Broker) -> Res
             .await
             .with_context(|| format!("cannot create the topic {name}"))?;
 
-        // The broker responds after at most a second even if it has not registered the topic with
-        // the name server yet, so wait until the route appears.
+        // The broker responds to the creation after at most a second, even if it has not registered
+        // the topic with the name server yet. So wait until the topic's route appears.
         while admin.topic_route(name).await?.is_none() {
             tokio::time::sleep(ROUTE_POLL_INTERVAL).await;
         }

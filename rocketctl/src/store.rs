@@ -136,9 +136,9 @@ impl StoppedJavaDLedgerBroker {
     /// Opens the store of the DLedger member whose configuration is in `file`.
     fn open(file: &Path) -> Result<Self> {
         let properties = read_properties(file)?;
-        let value = |key| properties.get(key).filter(|value| !value.is_empty());
-        let required = |key| {
-            value(key).with_context(|| {
+        let optional_property = |key| properties.get(key).filter(|value| !value.is_empty());
+        let required_property = |key| {
+            optional_property(key).with_context(|| {
                 format!(
                     "{} has no {key}: it is not a DLedger member",
                     file.display()
@@ -146,19 +146,19 @@ impl StoppedJavaDLedgerBroker {
             })
         };
 
-        let member = required("dLegerSelfId")?;
+        let member_id = required_property("dLegerSelfId")?;
 
-        // `dLegerPeers` has the form `n0-host:port;n1-host:port`, with the member id before the
-        // dash.
-        let peer_ids = required("dLegerPeers")?
+        // `dLegerPeers` has the form `n0-host:port;n1-host:port`, where `n0` and `n1` are the
+        // member ids.
+        let peer_ids = required_property("dLegerPeers")?
             .split(';')
             .filter_map(|peer| Some(peer.split_once('-')?.0.trim().to_owned()))
             .collect();
 
-        let store = JavaDLedgerStore::open(dledger_paths(&properties, member))?;
+        let store = JavaDLedgerStore::open(dledger_paths(&properties, member_id))?;
         let last_entry = store.last_entry();
         let log_end = DLedgerLogEnd {
-            member_id: member.to_owned(),
+            member_id: member_id.to_owned(),
             last_term_and_index: Some((last_entry.term, last_entry.index)),
         };
         Ok(Self {
@@ -219,10 +219,11 @@ pub(crate) fn run(command: &StoreCommand) -> Result<()> {
     }
 }
 
-/// Converts the store of a stopped DLedger member into the directory `--to`.
+/// Converts the store of a stopped member of a Java DLedger group to this broker's format, and
+/// writes the result to the directory `--to`.
 ///
-/// Fails if another member has a more recent log. Without `--accept-loss`, it also fails if
-/// messages might be lost.
+/// Fails if another member has a more recent log. Also fails if messages might be lost, unless
+/// `--accept-loss` is given.
 fn convert(args: &ConvertDledgerArgs) -> Result<()> {
     let StoppedJavaDLedgerBroker {
         store,
@@ -230,12 +231,13 @@ fn convert(args: &ConvertDledgerArgs) -> Result<()> {
         peer_ids,
     } = StoppedJavaDLedgerBroker::open(&args.broker.config)?;
 
-    let mut losses = store.losses()?;
-    losses.extend(check_most_recent(&log_end, &peer_ids, &args.others)?);
+    // Collect the reasons why messages might be lost. `check_most_recent` may add one reason.
+    let mut loss_warnings = store.losses()?;
+    loss_warnings.extend(check_most_recent(&log_end, &peer_ids, &args.others)?);
     ensure!(
-        losses.is_empty() || args.accept_loss,
+        loss_warnings.is_empty() || args.accept_loss,
         "{}. To convert without these messages, add --accept-loss",
-        losses.join("; ")
+        loss_warnings.join("; ")
     );
 
     let mut shown_percent = 0;
@@ -274,31 +276,37 @@ fn warn_if_disk_is_full(directory: &Path) {
     }
 }
 
-/// Checks that `candidate` has the most recent log of its group. `peer_ids` are the ids of all
-/// members, and `others` the log ends given with `--other`.
+/// Checks that the member to convert has the most recent log of its group. `candidate` is the log
+/// end of that member, and `others` are the log ends that were given with `--other`. `peer_ids` are
+/// the ids of all members.
 ///
-/// Fails if a member's log end is missing or contradictory, or if it is more recent than that of
-/// `candidate`. Otherwise returns `None` if a majority of the members still have a log, and a
-/// description of the possible loss if they do not.
+/// Fails if the log end of a member is missing, is given twice with different values, or is more
+/// recent than `candidate`.
+///
+/// On success, returns a warning about possibly lost messages, or `None` if a majority of the
+/// members still have a log, so that nothing is lost.
 fn check_most_recent(
     candidate: &DLedgerLogEnd,
     peer_ids: &BTreeSet<String>,
     others: &[DLedgerLogEnd],
 ) -> Result<Option<String>> {
     // Every member of the group must be accounted for, each with a single log end.
-    let mut ends = BTreeMap::from([(&candidate.member_id, candidate.last_term_and_index)]);
+    let mut end_by_member = BTreeMap::from([(&candidate.member_id, candidate.last_term_and_index)]);
     for other in others {
         ensure!(
             peer_ids.contains(&other.member_id),
             "--other {other}: dLegerPeers has no such member"
         );
-        let previous_end = ends.insert(&other.member_id, other.last_term_and_index);
+        let previous_end = end_by_member.insert(&other.member_id, other.last_term_and_index);
         ensure!(
             previous_end.is_none_or(|previous_end| previous_end == other.last_term_and_index),
             "--other {other}: the log of this member ends elsewhere"
         );
     }
-    if let Some(missing) = peer_ids.iter().find(|member| !ends.contains_key(member)) {
+    if let Some(missing) = peer_ids
+        .iter()
+        .find(|member| !end_by_member.contains_key(member))
+    {
         bail!(
             "only the member with the most recent log may be converted: run `rocketctl store inspect-dledger` on {missing}, \
              and give its output with --other (or --other {missing}={LOST} if its store is gone)"
@@ -316,10 +324,14 @@ fn check_most_recent(
         );
     }
 
-    // An acknowledged message was stored by a majority, so any majority of the logs includes it. An
-    // empty log, which ends at `(0, 0)`, is treated as lost: it may be on a new volume that lacks
-    // what the member acknowledged.
-    let log_count = ends.values().filter(|end| **end > Some((0, 0))).count();
+    // An acknowledged message was stored by a majority of the members, so every majority of the
+    // logs includes it. An empty log counts as lost, because the member may have a new volume that
+    // lacks the messages it once acknowledged.
+    let empty_log_end = Some((0, 0));
+    let log_count = end_by_member
+        .values()
+        .filter(|end| **end > empty_log_end)
+        .count();
     let has_majority = log_count > peer_ids.len() / 2;
     Ok((!has_majority).then(|| {
         format!(

@@ -261,15 +261,15 @@ impl SendResponseEncoder {
         }
     }
 
-    /// Encodes `response` with `code` and `remark`, and appends it to `out`. `ids` is a scratch
-    /// buffer for the message ids.
+    /// Encodes the response for `ack`, with `code` and `remark`, and appends it to `out`. `ids` is
+    /// a scratch buffer for the message ids.
     ///
-    /// For a [`SendAckPayload::Notifier`], nothing is appended: the waiting task receives `code`
-    /// and `remark` instead.
+    /// If the payload of `ack` is a [`SendAckPayload::Notifier`], nothing is appended. Instead, the
+    /// task that waits on the notifier receives `code` and `remark`.
     pub fn write(
         &self,
         out: &mut BytesMut,
-        response: &SendAck,
+        ack: &SendAck,
         code: i32,
         remark: Option<&str>,
         ids: &mut String,
@@ -282,8 +282,8 @@ impl SendResponseEncoder {
 
         // Fast path: the successful send of a single message only fills in a template.
         let is_plain_success = code == response_code::SUCCESS
-            && response.serialize_type == SerializeType::Json
-            && response.payload == SendAckPayload::Message
+            && ack.serialize_type == SerializeType::Json
+            && ack.payload == SendAckPayload::Message
             && remark.is_none();
         if is_plain_success {
             let SendAck {
@@ -292,15 +292,16 @@ impl SendResponseEncoder {
                 queue_id,
                 queue_offset,
                 ..
-            } = *response;
+            } = *ack;
             return self
                 .success_template
                 .encode(out, opaque, phy_offset, queue_id, queue_offset);
         }
 
-        // Handle the payloads that need no encoding. A frame is an encoded success, so on a failure
-        // it is replaced by an empty response below.
-        match &response.payload {
+        // Handle the payloads that need no encoding. A `Frame` holds an already encoded success
+        // response, so it can be used only if `code` is `SUCCESS`. For any other code, an empty
+        // response is encoded below.
+        match &ack.payload {
             SendAckPayload::Frame(frame) if code == response_code::SUCCESS => {
                 return out.extend_from_slice(frame);
             }
@@ -311,10 +312,10 @@ impl SendResponseEncoder {
         // A send response has the comma-separated ids of its messages. All other payloads get a
         // response with only the code and the remark.
         ids.clear();
-        self.push_id(ids, response.phy_offset);
+        self.push_id(ids, ack.phy_offset);
         let mut transaction_id = None;
         let mut recall_handle = None;
-        match &response.payload {
+        match &ack.payload {
             SendAckPayload::Message => {}
             SendAckPayload::Batch(other_offsets) => {
                 for offset in other_offsets {
@@ -326,8 +327,8 @@ impl SendResponseEncoder {
             SendAckPayload::TimerMessage(handle) => recall_handle = Some(&**handle),
             SendAckPayload::Done | SendAckPayload::Frame(_) | SendAckPayload::Notifier(_) => {
                 let empty_response = RemotingCommand {
-                    opaque: response.opaque,
-                    serialize_type: response.serialize_type,
+                    opaque: ack.opaque,
+                    serialize_type: ack.serialize_type,
                     remark: remark.map(str::to_owned),
                     ..RemotingCommand::response(code)
                 };
@@ -338,13 +339,13 @@ impl SendResponseEncoder {
         encode_send_response(
             out,
             &SendResponse {
-                opaque: response.opaque,
-                serialize_type: response.serialize_type,
+                opaque: ack.opaque,
+                serialize_type: ack.serialize_type,
                 code,
                 remark,
                 msg_id: ids,
-                queue_id: response.queue_id,
-                queue_offset: response.queue_offset,
+                queue_id: ack.queue_id,
+                queue_offset: ack.queue_offset,
                 transaction_id,
                 recall_handle,
                 region: &self.region,
@@ -481,10 +482,13 @@ impl PendingSendAckTable {
         self.enqueue(level, None, ack, watermark)
     }
 
-    /// Queues `ack` until `watermark` reaches the end of its message, and returns `None`.
+    /// Queues `ack` until `watermark` reaches the end of the message that `ack` acknowledges.
+    /// Returns `None` if `ack` was queued.
     ///
-    /// If the watermark is already there, or the epoch of `ack` has ended, returns `ack` for the
-    /// caller to send. In the second case, it may have been turned into "outcome unknown".
+    /// In two cases, `ack` is not queued but returned, for the caller to send at once:
+    /// - The watermark has already reached the end of the message.
+    /// - The [epoch](Self::epoch) in which the message was appended has ended. The returned ack may
+    ///   then say "outcome unknown".
     fn enqueue(
         &self,
         level: SendAckLevel,
@@ -501,13 +505,14 @@ impl PendingSendAckTable {
         let epoch = ack.ack_epoch_at_append;
         let entry = SendAckWithConnection { connection, ack };
 
-        // Count the bytes before queuing. Once the entry is queued, another thread may send the
-        // response and subtract them at any time.
+        // Count the bytes before queuing. Once the entry is queued, another thread may send the ack
+        // and subtract the bytes at any time.
         self.in_flight_bytes
             .fetch_add(to_i64(bytes), Ordering::Relaxed);
 
-        // A response whose epoch has ended must not be queued, because other messages may take its
-        // place in the log. Treat it as ready, and let `check_epoch` decide its outcome.
+        // An ack whose epoch has ended must not be queued, because other messages may take the
+        // place of its message in the log. Treat such an ack as ready, and let `check_epoch` decide
+        // its outcome.
         let effective_watermark = || {
             if self.epoch() == epoch {
                 watermark()
@@ -515,9 +520,12 @@ impl PendingSendAckTable {
                 u64::MAX
             }
         };
-        let ready_entry = self.queue(level).wait(end, entry, effective_watermark)?;
+        let Some(ready_entry) = self.queue(level).wait(end, entry, effective_watermark) else {
+            // The ack is queued, and stays in flight.
+            return None;
+        };
 
-        // The response was not queued after all, so it is not in flight.
+        // The ack was not queued after all, so it is not in flight.
         self.in_flight_bytes
             .fetch_sub(to_i64(bytes), Ordering::Relaxed);
         Some(self.check_epoch(level, ready_entry.ack))

@@ -354,8 +354,8 @@ impl SharedConfigWriterState {
         }
     }
 
-    /// Writes one pending file that is due, releasing the lock during the write. A failed write is
-    /// queued again.
+    /// Writes one pending file that is due. The lock on `state` is released during the write. If
+    /// the write fails, the file is queued again.
     ///
     /// Returns whether a write was attempted, which is false only if no file is due.
     fn write_next(state: &mut MutexGuard<'_, ConfigWriterState>) -> bool {
@@ -369,26 +369,27 @@ impl SharedConfigWriterState {
         };
 
         state.is_writing = true;
-        let is_paced = matches!(content, FileContent::Later(_));
+        let is_rate_limited = matches!(content, FileContent::Later(_));
         let (text, result) = MutexGuard::unlocked(state, || {
             let text = match content {
                 FileContent::Ready(text) => text,
-                FileContent::Later(make) => make(),
+                FileContent::Later(build_text) => build_text(),
             };
             let result = write(&path, &text);
             (text, result)
         });
         state.is_writing = false;
 
-        // A file from `save_later` is not rewritten until a pause has passed that grows with its
-        // size.
-        if is_paced {
+        // The writes of a `FileContent::Later` file are rate-limited: the larger the file, the
+        // longer the pause before its next write.
+        if is_rate_limited {
             let pause = Duration::from_millis(text.len() as u64 / REWRITE_BYTES_PER_MS);
-            let next = Instant::now() + pause.max(MIN_REWRITE_INTERVAL);
-            state.next_write_at.insert(path.clone(), next);
+            let next_write_at = Instant::now() + pause.max(MIN_REWRITE_INTERVAL);
+            state.next_write_at.insert(path.clone(), next_write_at);
         }
 
-        // A file has a log throttle only while its writes fail, so removing one marks a recovery.
+        // A file has an entry in `error_log_throttles` only while its writes fail. So if a
+        // successful write removes an entry, the file has recovered.
         if let Err(error) = result {
             state.record_failed_write(path, text, &error);
         } else if state.error_log_throttles.remove(&path).is_some() {

@@ -243,13 +243,15 @@ impl Tables {
     /// Applies a row of the state log to the tables.
     fn apply(&mut self, row: ForkRow) {
         match row {
-            // This row only marks an event. The fork itself is in the next two kinds of rows.
+            // `Created` only marks that a master has just created a fork. The fork's data arrives
+            // in `Fork` and `QueueEnds` rows.
             ForkRow::Created => {}
             ForkRow::Fork {
                 id,
                 has_light_queues,
             } => {
-                // A fork may be declared again, for example by a snapshot.
+                // Ignore a fork that is already known. A snapshot, for example, repeats existing
+                // forks.
                 if self.forks.iter().all(|fork| fork.id != id) {
                     self.push(Fork {
                         id,
@@ -258,12 +260,16 @@ impl Tables {
                     });
                 }
             }
-            ForkRow::QueueEnds { fork, topic, ends } => {
-                if let Some(fork) = self.forks.iter_mut().find(|other| other.id == fork) {
+            ForkRow::QueueEnds {
+                fork: fork_id,
+                topic,
+                ends,
+            } => {
+                if let Some(fork) = self.forks.iter_mut().find(|fork| fork.id == fork_id) {
                     fork.ends.entry(topic).or_default().extend(ends);
                 }
             }
-            // A reader without a member id is a whole group.
+            // A reader without a member id stands for a whole consumer group.
             ForkRow::Crossed { reader, fork } if reader.member.is_empty() => {
                 self.group_crossings.insert(reader, Some(fork));
             }
@@ -272,6 +278,7 @@ impl Tables {
                     self.member_crossings.insert(reader, fork);
                 }
             }
+            // `None` marks that the group's committed offset does not prove a crossing.
             ForkRow::Unproven { group } => self.group_crossings.insert(group, None),
         }
     }
@@ -355,8 +362,8 @@ impl ForkTable {
         !self.has_forks.load(Ordering::Acquire)
     }
 
-    /// The oldest fork that a consumer has not crossed in its queue, or `None` if it has crossed
-    /// all.
+    /// Returns the oldest fork that a consumer has not crossed in its queue, or `None` if the
+    /// consumer has crossed all forks.
     ///
     /// A fork has been crossed if that is recorded for the consumer, or if the group's committed
     /// offset is past the fork.
@@ -364,8 +371,8 @@ impl ForkTable {
     /// - `committed_offset` is the group's committed offset, if the consumer shares the group's
     ///   offsets.
     /// - `now` is the time of the monotonic clock.
-    /// - `is_relevant` receives the log position of a fork. It returns false if the topic has been
-    ///   deleted since that fork, so that the topic's offsets began anew.
+    /// - `is_relevant` receives the log position of a fork. It returns false if the topic was
+    ///   deleted after that fork, because the topic's offsets have then started again from 0.
     pub fn first_uncrossed(
         &self,
         consumer: &ConsumerIdentity,
@@ -377,17 +384,17 @@ impl ForkTable {
         let tables = self.tables.lock();
         let newest = tables.forks.last()?.id;
 
-        // For a while after one member has crossed a fork for its group, that crossing does not
-        // apply to the other members, because they may not have rebalanced yet.
+        // When one member crosses a fork for its group, a rebalance period starts. During that
+        // period the crossing does not apply to the other members, which may not have rebalanced
+        // yet.
         let rebalance = tables
             .rebalances
             .get(group)
             .filter(|rebalance| now < rebalance.deadline);
 
-        // Count the forks whose crossing is recorded, either in the state log or for this
-        // connection. A broadcasting member has its own record in the log. But until its first
-        // heartbeat it is not known to broadcast, so it uses its group's record, and may be rewound
-        // afterwards.
+        // Find the consumer's crossing in the state log. A broadcasting member has its own record
+        // there, and all other consumers use their group's record. Before its first heartbeat, a
+        // member is not known to broadcast, so it uses the group's record too.
         let logged_crossing = match (&consumer.membership, rebalance) {
             (Membership::Broadcasting(member), _) if tables.can_track(member) => {
                 tables.member_crossings.get(member).copied()
@@ -395,28 +402,32 @@ impl ForkTable {
             (_, Some(rebalance)) => rebalance.previous_crossing,
             (_, None) => tables.group_crossing(group),
         };
+
+        // A crossing may also be recorded for the consumer's connection. The later crossing counts.
         let connection_crossing = tables.connection_crossing(consumer);
         let crossed_count = tables
             .count_through(logged_crossing)
             .max(tables.count_through(connection_crossing));
 
-        // The end of the queue at each remaining fork, oldest first.
+        // The queue's end offset at each fork without a recorded crossing, oldest fork first.
         let mut end_offsets = tables.forks[crossed_count..]
             .iter()
             .filter(|fork| is_relevant(fork.id.position))
             .filter_map(|fork| fork.end(&group.topic, group.queue_id));
 
-        // A committed offset past a fork proves a crossing, because only a reset or a consumer that
-        // has crossed can move the offset there. The exception is a group's first commit, which is
-        // marked as unproven and ignored here.
+        // A committed offset past a fork proves a crossing, because only an offset reset or a
+        // consumer that has crossed the fork can move the offset there. The exception is a group's
+        // first commit, whose offset may come from lost messages. Such a commit is marked as
+        // unproven, and is ignored here.
         let committed_offset = if tables.is_unproven(group) {
             0
         } else {
             committed_offset.unwrap_or(0)
         };
         let end_offset = match rebalance {
-            // The commit may come from another member, so it proves no crossing for this consumer.
-            // But the consumer may go as far as the committed offset.
+            // During a rebalance period, the commit may come from another member, so it does not
+            // prove that this consumer has crossed. The consumer may still read up to the committed
+            // offset.
             Some(_) => end_offsets.next()?.max(committed_offset),
             // Skip the forks that the committed offset has passed.
             None => end_offsets.find(|end| committed_offset <= *end)?,
@@ -442,9 +453,11 @@ impl ForkTable {
         self.tables.lock().forks.last().map(|fork| fork.id)
     }
 
-    /// Records that a consumer has crossed all forks up to `fork`: for its connection, for its
-    /// group and, if it broadcasts, for itself. `now` is the time of the monotonic clock. Only a
-    /// master writes the crossing to the state log.
+    /// Records that a consumer has crossed all forks up to `fork`.
+    ///
+    /// The crossing is recorded for the consumer's connection and for its group. A broadcasting
+    /// consumer also gets a record of its own. Only a master writes the crossing to the state log.
+    /// `now` is the time of the monotonic clock.
     pub(crate) fn cross(
         &self,
         consumer: &ConsumerIdentity,
@@ -455,9 +468,10 @@ impl ForkTable {
         let group = &consumer.group;
         let mut tables = self.tables.lock();
 
-        // The consumer may have taken over the queue from another member that still uses its old
-        // offset. So start a rebalance period, in which this crossing does not apply to the other
-        // members. A consumer that has not sent a heartbeat cannot have taken over a queue.
+        // The consumer may have just taken over this queue from another member, which still uses
+        // its offset from before the fork. So start a rebalance period, during which this crossing
+        // does not apply to the other members. A consumer that has not sent a heartbeat is not a
+        // member yet, and cannot have taken over a queue.
         let previous_crossing = tables.group_crossing(group);
         let is_member = !matches!(consumer.membership, Membership::Unknown);
         if is_member && previous_crossing != Some(fork) {

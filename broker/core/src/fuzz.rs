@@ -17,8 +17,9 @@ pub fn receipt_handle(bytes: &[u8]) {
     }
 }
 
-/// Decodes the bytes as a record of pop leases. Checks that its entries can be applied to a queue
-/// without a panic, and that they survive a round trip through the encoder.
+/// Decodes `bytes` as a log record that holds changes of pop leases. Checks that the record's
+/// entries can be applied to a queue without a panic, and that encoding and decoding them again
+/// yields the same entries.
 pub fn leases(bytes: &[u8]) {
     let mut queue = QueuePopLeases::default();
     let mut encoder = PopLeaseRecordEncoder::default();
@@ -42,11 +43,11 @@ pub fn leases(bytes: &[u8]) {
     });
 
     // The queries must not panic, whatever state the entries have produced.
-    let _ = (
-        queue.committable_offset(),
-        queue.message_count(),
-        queue.collect_expired(i64::MAX, 99),
-    );
+    let now = i64::MAX;
+    let max_messages = 99;
+    let _ = queue.committable_offset();
+    let _ = queue.message_count();
+    let _ = queue.collect_expired(now, max_messages);
 
     // Decoding the encoder's output must yield the same entries. This can be checked only for a
     // valid record that has entries.

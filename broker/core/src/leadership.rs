@@ -34,8 +34,10 @@ impl<'a> Leadership<'a> {
     }
 
     /// Prepares the promotion to master: applies the rest of the state log, and makes this broker
-    /// its writer. Also corrects offsets that are past the end of their queues, because consumers
-    /// and delay levels would otherwise skip the next messages. This call blocks.
+    /// the writer of that log. This call blocks.
+    ///
+    /// Also corrects the offsets of consumers, delay levels and timers that are past the end of
+    /// their queues. Otherwise the next messages in those queues would be skipped.
     pub fn prepare(self) -> PromotionToken {
         let broker = self.0;
         broker.pending_send_acks.forget_ended_epoch();
@@ -46,23 +48,25 @@ impl<'a> Leadership<'a> {
             broker.timers.correct_offset();
             broker.metadata.offsets.clamp_to_queue_ends(
                 |topic, queue_id| broker.store.cached_end_offset(topic, queue_id),
-                |topic, highest| broker.state_log.continue_lite_queue(topic, highest),
+                |topic, highest_offset| broker.state_log.continue_lite_queue(topic, highest_offset),
             );
 
-            // Return the delivery progress from which the state log continues.
+            // The closure returns how far the delivery of delayed messages has progressed. The
+            // state log continues from there.
             let mut progress = broker.schedule.delivery_progress();
             let has_no_timer_messages = broker.store.max_offset(TIMER_TOPIC, 0) == 0;
             if has_no_timer_messages {
-                // Report the initial timer progress. Otherwise the log would have none until the
-                // first delivery ends, and the progress in the timer files would apply until then.
+                // Log the initial timer progress explicitly. Otherwise the state log would have no
+                // timer progress until the first delivery ends, and the progress in the timer files
+                // would apply instead.
                 progress.timers = Some(TimerDeliveryProgress::default());
             }
             progress
         });
 
         if broker.node.elects_master() {
-            // The next master may have only the log, and none of this broker's metadata files. So
-            // write any metadata that exists only in those files to the log.
+            // The next master may have a copy of the log, but none of this broker's metadata files.
+            // So append to the log any metadata that exists only in those files.
             broker.state_log.log_detached_metadata();
         }
         PromotionToken(())

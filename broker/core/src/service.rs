@@ -143,12 +143,13 @@ impl ServiceRunner {
         }
     }
 
-    /// Starts the service on a thread of its own, or with [`ServiceMode::Manual`] only keeps it for
-    /// [`Self::step`]. Does nothing if this runner is already running a service.
+    /// Starts the service on a thread of its own. With [`ServiceMode::Manual`], no thread is
+    /// started, and the caller drives the service with [`Self::step`]. Does nothing if this runner
+    /// is already running a service.
     ///
     /// # Errors
     ///
-    /// If its thread cannot be started.
+    /// If the thread cannot be started.
     pub fn start(&self, mut service: impl Service + 'static) -> io::Result<()> {
         let mut running = self.running.lock();
         if running.is_some() {
@@ -163,20 +164,22 @@ impl ServiceRunner {
         };
 
         let run = move || {
-            let outcome = panic::catch_unwind(AssertUnwindSafe(|| {
+            let loop_result = panic::catch_unwind(AssertUnwindSafe(|| {
                 while !service.signal().is_stopped() {
-                    let next = service.step();
-                    service.signal().wait_for_step(next, &*clock);
+                    let next_step = service.step();
+                    service.signal().wait_for_step(next_step, &*clock);
                 }
             }));
 
-            // After a panic, wait until the service is stopped, so that `finish` runs at the usual
-            // time. Then resume the panic, which `stop` reports.
+            // If a step has panicked, the service is not stopped yet. Wait until it is, so that
+            // `finish` runs at the same point as without a panic.
             while !service.signal().is_stopped() {
                 service.signal().wait(None);
             }
             service.finish();
-            outcome.unwrap_or_else(|payload| panic::resume_unwind(payload));
+
+            // Resume the panic, if there was one, so that `stop` reports it.
+            loop_result.unwrap_or_else(|payload| panic::resume_unwind(payload));
         };
 
         let thread = runtime::thread::spawn(self.name, run)?;

@@ -354,31 +354,36 @@ impl WriteWaiters {
 }
 
 impl BrokerState {
-    /// Creates the state from its parts.
+    /// Creates the broker's shared state from the components that have already been opened. All
+    /// other components start empty.
     pub fn new(
         node: BrokerNode,
         store: Arc<MessageStore>,
         metadata: BrokerMetadata,
         state_log: Arc<StateLog>,
-        acks: PendingSendAckTable,
+        pending_send_acks: PendingSendAckTable,
         schedule: Arc<ScheduleMessageService>,
         timers: Arc<TimerMessageService>,
     ) -> Self {
-        let master_client = node.client();
+        let other_masters_client = node.client();
         let namesrv_client = node.name_server_client();
         let clients = ClientManagers::default();
 
-        // A replica is an *initial copy* until it has caught up, because its offsets may be far too
-        // old. If the master is elected, every member starts as one. With fixed roles the master
-        // may be down for a long time, so only a slave with an empty log does. A slave without name
-        // servers is exempt, because it would never learn that it has caught up.
+        // A replica counts as an *initial copy* until it has caught up, because until then its
+        // consumer offsets may be far too old.
+        //
+        // If the master is elected, every member starts as an initial copy. With fixed roles, only
+        // a slave with an empty log starts as one, because the master may be down for a long time.
+        // A slave without name servers never does, because it would never learn that it has caught
+        // up.
         let is_new_slave = node.role.role() == ReplicaRole::Slave
             && store.written_offset() == store.min_phy_offset()
             && !node.config().namesrv_addr.is_empty();
         let metadata_sync = MetadataSyncState::default();
         metadata_sync.set_initial_copy(node.elects_master() || is_new_slave);
 
-        // An elected master takes over the queue locks of ordered consumers from the log.
+        // If the master is elected, record the queue locks of ordered consumers in the state log,
+        // so that a new master can take them over.
         if node.elects_master() {
             state_log.include_locks(Arc::clone(&clients.locks));
         }
@@ -393,7 +398,7 @@ impl BrokerState {
             metadata,
             state_log,
             clients,
-            pending_send_acks: acks,
+            pending_send_acks,
             suspended_polls: PullRequestHoldService::default(),
             cold_reads: ColdReadLimiter::default(),
             filters: FilterCache::default(),
@@ -405,7 +410,7 @@ impl BrokerState {
             ha_client: SharedHaClientStatus::default(),
             metadata_sync,
             acting_master: ActingMasterState::default(),
-            other_masters_client: master_client,
+            other_masters_client,
             pools: SlowRequestResourcePools::new(),
             event_loop: EventLoop::default(),
             write_waiters: WriteWaiters::default(),
@@ -581,15 +586,17 @@ impl BrokerState {
         .map(|_| end)
     }
 
-    /// Returns how durable a record that ends at `end` must be before the broker responds, and the
-    /// response code: success, or SLAVE_NOT_AVAILABLE if a synchronous master has no slave to wait
-    /// for. `no_wait` is the message property `WAIT=false`, which waives both flush and
-    /// replication.
+    /// Returns how durable a record must be before the broker responds, and the code of that
+    /// response. `end` is the log position at which the record ends.
+    ///
+    /// The code is `SUCCESS`, or `SLAVE_NOT_AVAILABLE` if a synchronous master has no slave to wait
+    /// for. `no_wait` stands for the message property `WAIT=false`, with which the producer waits
+    /// neither for the flush nor for replication.
     #[inline]
     pub fn ack_level(&self, config: &BrokerConfig, no_wait: bool, end: u64) -> (SendAckLevel, i32) {
         if self.node.settings.dledger.is_some() {
-            // In a dledger group, `Confirmed` means committed: stored as durably as the group
-            // promises.
+            // In a dledger group, the level `Confirmed` means that Raft has committed the record.
+            // That already gives all the durability that the group promises.
             return (SendAckLevel::Confirmed, response_code::SUCCESS);
         }
 
@@ -600,8 +607,9 @@ impl BrokerState {
             SendAckLevel::Confirmed
         };
 
-        // Only a synchronous master with a fixed role needs a level that includes its slaves. In
-        // controller mode, `Confirmed` already means that every electable member has the record.
+        // Only a synchronous master with a fixed role needs a level that waits for slaves. In
+        // controller mode, `Confirmed` already means that every member that could be elected has
+        // the record.
         let needs_slave_ack = config.broker_role == BrokerRole::SyncMaster
             && !no_wait
             && !config.enable_controller_mode;
@@ -609,8 +617,8 @@ impl BrokerState {
             return (local_level, response_code::SUCCESS);
         }
 
-        // As in upstream 4.9 (`HAService`): if no slave is close enough, the message is stored
-        // without waiting, and the response says so.
+        // If no slave has replicated nearly up to `end`, do not wait for slaves, and report
+        // `SLAVE_NOT_AVAILABLE`. Upstream 4.9 does the same (`HAService`).
         if !self.replicas.may_wait(config, end) {
             return (local_level, response_code::SLAVE_NOT_AVAILABLE);
         }
@@ -677,26 +685,30 @@ impl BrokerState {
         self.store
             .reconfigure(&store_config(&self.node.settings, &new_config));
 
-        // Clients learn of a new permission from the name servers, so `touch` registers all topics
-        // again.
+        // Clients learn of a new broker permission from the name servers. `advance_version`
+        // registers all topics with the name servers again. The idle time restarts, because it was
+        // measured under the old permission.
         if new_config.broker_permission != old_config.broker_permission {
             self.node.stats.reset_idle_time();
             self.metadata.topics.advance_version();
         }
 
-        // The placement of topics depends on `brokerPermission` and `lostBrokerGroups`.
+        // The placement of topics depends on the config keys `brokerPermission` and
+        // `lostBrokerGroups`, so announce the placement again.
         self.metadata.topics.announce_placement();
         self.metadata
             .topics
             .update_auto_create_template(&new_config);
 
-        // Every response to a send contains the region id and the trace switch.
+        // Every response to a send contains the region id and the trace switch. If either has
+        // changed, replace the encoder of these responses.
         let has_send_response_changed = new_config.region_id != old_config.region_id
             || new_config.trace_on != old_config.trace_on;
         if has_send_response_changed {
             let host = self.node.store_host();
-            let writer = SendResponseEncoder::new(host, &new_config.region_id, new_config.trace_on);
-            self.pending_send_acks.set_encoder(writer);
+            let encoder =
+                SendResponseEncoder::new(host, &new_config.region_id, new_config.trace_on);
+            self.pending_send_acks.set_encoder(encoder);
         }
     }
 
@@ -819,12 +831,14 @@ impl BrokerState {
         })
     }
 
-    /// Blocks until `is_reached` returns true, which is checked whenever a watermark moves and
-    /// every `interval`.
+    /// Blocks until the log has reached the position that a record needs, and returns whether it
+    /// has. `is_reached` tests for that position. It is called whenever a watermark of the log
+    /// moves, and at least once per `interval`.
     ///
-    /// `epoch` is [`PendingSendAckTable::epoch`] from before the append. A new epoch means that the
-    /// log may have lost the record, so the result is then false even if the position is reached.
-    /// It is also false on timeout, or if the store fails first.
+    /// `epoch` is the value of [`PendingSendAckTable::epoch`] from before the record was appended.
+    /// If the epoch has changed since, the log may have lost the record, so the result is false
+    /// even if `is_reached` returns true. The result is also false on timeout, or if the store
+    /// fails first.
     fn wait_for_log(&self, epoch: u64, interval: Duration, is_reached: impl Fn() -> bool) -> bool {
         if is_reached() {
             return epoch == self.pending_send_acks.epoch();
@@ -836,12 +850,13 @@ impl BrokerState {
                 || self.pending_send_acks.epoch() != epoch
         };
 
-        // The wait goes through the clock, so that a simulation can run other work until `is_done`
-        // instead of blocking.
+        // Wait through the clock. The real clock runs the closure below, which blocks. A simulated
+        // clock instead runs other work until `is_done` returns true.
         self.node.clock.wait(&is_done, &mut || {
             let deadline = runtime::time::now() + INNER_PUT_TIMEOUT;
 
-            // `watermark_moved` notifies the condition variable only while a waiter is counted.
+            // Count this thread as a waiter, because `watermark_moved` notifies the condition
+            // variable only if there are waiters.
             self.write_waiters
                 .waiter_count
                 .fetch_add(1, Ordering::SeqCst);

@@ -549,19 +549,21 @@ impl HalfMessageTable {
         open_count
     }
 
-    /// Returns new offsets to commit for the half queue and the op queue, or `None` if they have
-    /// not changed. Call this periodically. `durable_position` is the position up to which the log
-    /// is durable.
+    /// Returns new consumer offsets to commit for the half queue and the op queue, or `None` if the
+    /// offsets have not changed. Call this periodically. `durable_position` is the position up to
+    /// which the commit log is durable.
     ///
-    /// The offset of the first open half message is committed in three steps:
+    /// An op message records that a half message is resolved. The half queue may be committed up to
+    /// its first unresolved message, but only once the op messages of all earlier half messages are
+    /// durable. So an offset passes through three calls:
     ///
-    /// 1. One call notes it as `previous_unresolved_offset`.
-    /// 2. A later call makes it the pending commit, together with the end of the log, which by then
-    ///    includes the op messages of all earlier half messages.
-    /// 3. A third call returns it, once the log is durable up to that end.
+    /// 1. The first call notes the offset of the first unresolved half message.
+    /// 2. A later call makes that offset the pending commit, and stores the current end of the log
+    ///    with it. The op messages of all earlier half messages lie before that end.
+    /// 3. A third call returns the offset, once the log is durable up to the stored end.
     ///
-    /// So a broker that continues from these offsets after a power failure, or a slave that copied
-    /// them, finds the op message of each half message below them.
+    /// As a result, each half message below a committed offset has its op message in the log. That
+    /// also holds after a power failure, and on a slave that has copied the offsets.
     pub fn advance(
         &self,
         ends: TransactionQueueEnds,
@@ -572,22 +574,24 @@ impl HalfMessageTable {
             return None;
         }
 
-        // Steps 3 and 2: take the pending commit if its op messages are durable by now, and start
-        // the next one.
+        // Each call performs all three steps, for different offsets, and in reverse order.
+        // Step 3: take the pending commit if its op messages are durable by now.
         let durable_commit = table
             .pending_offset_commit
-            .take_if(|(_, log)| *log <= durable_position);
+            .take_if(|(_, log_end)| *log_end <= durable_position);
+
+        // Step 2: make the offset that the previous call noted the pending commit.
         if table.pending_offset_commit.is_none() {
             table.pending_offset_commit = Some((table.previous_unresolved_offset, ends.commit_log));
         }
 
-        // Step 1: note the first open half message.
+        // Step 1: note the offset of the first unresolved half message.
         table.advance_first_unresolved(ends.half_queue);
         table.previous_unresolved_offset = table.first_unresolved_offset;
 
-        // Record the two queue ends as a checkpoint: the op queue may be committed up to its end
-        // once the half queue is committed up to its end. If the list is full, replace the newest
-        // checkpoint.
+        // Record the current ends of both queues as a checkpoint. Once the half queue is committed
+        // up to a checkpoint's half offset, the op queue may be committed up to that checkpoint's
+        // op offset. If the list is full, replace the newest checkpoint.
         if table.half_op_checkpoints.back() != Some(&(ends.half_queue, ends.op_queue)) {
             if table.half_op_checkpoints.len() == MAX_CHECKPOINTS {
                 table.half_op_checkpoints.pop_back();
@@ -598,16 +602,19 @@ impl HalfMessageTable {
         }
 
         // Advance the op offset to the last checkpoint whose half messages are all committed.
-        let (half, _) = durable_commit?;
-        let mut op = table.committed_offsets.op;
+        let (half_offset, _) = durable_commit?;
+        let mut op_offset = table.committed_offsets.op;
         while let Some((_, checkpoint_op)) = table
             .half_op_checkpoints
-            .pop_front_if(|(checkpoint_half, _)| *checkpoint_half <= half)
+            .pop_front_if(|(checkpoint_half, _)| *checkpoint_half <= half_offset)
         {
-            op = checkpoint_op;
+            op_offset = checkpoint_op;
         }
 
-        let offsets = TransactionConsumerOffsets { half, op };
+        let offsets = TransactionConsumerOffsets {
+            half: half_offset,
+            op: op_offset,
+        };
         let has_changed = table.committed_offsets != offsets;
         table.committed_offsets = offsets;
         has_changed.then_some(offsets)

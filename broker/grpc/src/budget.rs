@@ -108,9 +108,11 @@ impl ConnectionBudget {
         }
     }
 
-    /// Returns `Ready` when the connection must be closed, because its peer does not read a
-    /// response while others need that memory. Poll this after the connection's calls, always with
-    /// the same `review_timer`.
+    /// Returns `Ready` when the connection must be closed, because its peer has stopped reading a
+    /// response and the memory pool for responses is exhausted.
+    ///
+    /// Poll this function after polling the connection's calls, and always pass the same
+    /// `review_timer`.
     pub(crate) fn poll_stalled(
         &self,
         cx: &mut Context<'_>,
@@ -125,18 +127,20 @@ impl ConnectionBudget {
             let now = Instant::now();
             let mut is_stalled = false;
             let mut responses = self.monitored_responses.lock();
-            responses.retain_mut(|(response, detector)| {
-                let Some(sent_bytes) = response.upgrade() else {
+            responses.retain_mut(|(weak_sent_bytes, detector)| {
+                // A finished response has dropped its counter.
+                let Some(sent_bytes) = weak_sent_bytes.upgrade() else {
                     return false;
                 };
                 detector.transferred(sent_bytes.swap(0, Relaxed));
-                is_stalled |= detector.is_stalled(true, now);
+                let holds_memory = true;
+                is_stalled |= detector.is_stalled(holds_memory, now);
                 true
             });
             self.has_monitored_responses
                 .store(!responses.is_empty(), Relaxed);
 
-            // A stalled peer is tolerated as long as nobody else needs its memory.
+            // A stalled peer is tolerated as long as the pool has memory left for other responses.
             if is_stalled && self.memory.responses.is_exhausted() {
                 self.memory.responses.count_eviction();
                 return Poll::Ready(());
@@ -176,8 +180,10 @@ impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for AccountedBody<B
     type Data = Bytes;
     type Error = Infallible;
 
-    /// Returns the next slice of the response. A tracked response is taken from `body` one chunk at
-    /// a time, and each chunk is handed to HTTP/2 in slices of at most [`SLICE_BYTES`].
+    /// Returns the next frame of the response.
+    ///
+    /// Without a memory tracker, the frames of `body` pass through unchanged. With a tracker, each
+    /// data frame of `body` (a "chunk") is handed to HTTP/2 in slices of at most [`SLICE_BYTES`].
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -192,11 +198,12 @@ impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for AccountedBody<B
 
         if tracker.chunk_remainder.is_empty() {
             // Take the next chunk. Its memory cannot be reserved in advance, because its size is
-            // known only after its messages have been decompressed. Instead, pause while the pool
-            // is overdrawn, and charge the chunk to the pool afterwards.
+            // known only after its messages have been decompressed. Instead, the chunk is charged
+            // to the memory pool afterwards, which may overdraw the pool. So first wait until the
+            // pool is no longer overdrawn.
             while tracker.pool.is_overdrawn() {
-                // The peer is not to blame for this pause, so credit it with enough progress that
-                // it does not count as stalled.
+                // The peer is not to blame for this pause. Pretend that it has read enough bytes,
+                // so that it does not count as stalled.
                 tracker
                     .sent_bytes
                     .store(memory::MIN_PROGRESS_BYTES, Relaxed);
@@ -211,8 +218,8 @@ impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for AccountedBody<B
                 return Poll::Ready(None);
             };
 
-            // A small chunk is not counted. A larger one is counted until its last slice is
-            // dropped.
+            // A small chunk is not charged to the pool. A larger chunk stays charged until its last
+            // slice is dropped.
             tracker.chunk_remainder = match frame.into_data() {
                 Ok(bytes) if bytes.len() <= SMALL_BYTES => bytes,
                 Ok(bytes) => tracker.pool.charge(bytes.len()).attach(MonitoredChunk {

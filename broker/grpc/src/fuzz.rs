@@ -23,7 +23,13 @@ pub fn request(bytes: &[u8]) {
         for name in ["x-mq-client-id", "authorization", "grpc-timeout"] {
             headers.insert(name, value.clone());
         }
-        let call = GrpcCallContext::new(headers, SocketAddr::from((Ipv4Addr::LOCALHOST, 1)).into());
+        let any_port = 1;
+        let call = GrpcCallContext::new(
+            headers,
+            SocketAddr::from((Ipv4Addr::LOCALHOST, any_port)).into(),
+        );
+
+        // The results do not matter. Parsing the headers just must not panic.
         let _ = (
             call.client_id(),
             call.access_key(),
@@ -32,7 +38,8 @@ pub fn request(bytes: &[u8]) {
         );
     }
 
-    match method % 13 {
+    const METHOD_COUNT: u8 = 13;
+    match method % METHOD_COUNT {
         0 => check_round_trip::<QueryRouteRequest>(bytes),
         1 => check_round_trip::<QueryAssignmentRequest>(bytes),
         2 => check_round_trip::<SendMessageRequest>(bytes),

@@ -60,8 +60,9 @@ pub struct GrpcServerLimits {
 /// Serves connections until `stop` is cancelled.
 ///
 /// `accept` prepares each new connection, for example by wrapping it in TLS. It gets the socket and
-/// the address of its direct peer. It returns the stream to serve and the address of the actual
-/// client, which differs if the peer is a proxy, or `None` to reject the connection.
+/// the address of the direct peer. It returns `None` to reject the connection. Otherwise it returns
+/// the stream to serve and the client's address, which differs from the peer's address if the peer
+/// is a proxy.
 pub async fn serve<S, A, F, IO>(
     listener: TcpListener,
     accept: A,
@@ -78,8 +79,9 @@ pub async fn serve<S, A, F, IO>(
     let shutdown = ShutdownSignal::default();
 
     loop {
-        // If the previous iteration replaced a connection, let that connection close its socket
-        // before another one is accepted.
+        // At the connection limit, `make_room` below replaces an old connection with the new one.
+        // If that happened in the previous iteration, let the old connection close its socket
+        // before accepting again.
         connections.let_replaced_close().await;
         let accepted = tokio::select! {
             () = stop.cancelled() => break,
@@ -95,7 +97,7 @@ pub async fn serve<S, A, F, IO>(
             }
         };
 
-        // At the connection limit, this replaces a connection that has not authenticated.
+        // At the connection limit, `make_room` closes a connection that has not authenticated.
         let slot = match connections.make_room() {
             Ok(slot) => slot,
             Err(limit) => {
@@ -111,10 +113,10 @@ pub async fn serve<S, A, F, IO>(
             limits.max_request_bytes,
         ));
 
-        // `make_room` never replaces an identified connection, that is, one that has made an
-        // authenticated call.
+        // `connections` keeps this closure for later calls of `make_room`, which never close a
+        // connection that has made an authenticated call.
         let weak_budget = Arc::downgrade(&budget);
-        let is_identified = move || {
+        let has_authenticated = move || {
             weak_budget
                 .upgrade()
                 .is_some_and(|budget| budget.is_authenticated.load(Ordering::Relaxed))
@@ -135,7 +137,7 @@ pub async fn serve<S, A, F, IO>(
                 serve_connection(stream, client, max_requests, budget, service, shutdown).await;
             }
         };
-        connections.spawn(is_identified, limits.event_loop.run(task));
+        connections.spawn(has_authenticated, limits.event_loop.run(task));
     }
 
     // Stop accepting, and give the calls in flight the grace period to finish.
@@ -167,8 +169,8 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for InlineExecutor {
     }
 }
 
-/// Serves one HTTP/2 connection and its calls, until it closes, or until its peer stops reading
-/// responses whose memory others need.
+/// Serves one HTTP/2 connection and its calls, until the connection closes. The connection is
+/// closed early if the peer stops reading its responses while other connections need their memory.
 ///
 /// The calls are not spawned. Hyper puts each new call into `new_calls`, and this task polls the
 /// calls together with the connection.
@@ -215,10 +217,11 @@ async fn serve_connection<
     let mut has_polled_token = false;
     let mut is_shutting_down = false;
     let mut calls = FuturesUnordered::new();
-    let mut review_timer = None;
+    let mut stall_check_timer = None;
     let driver = std::future::poll_fn(|cx| {
-        // On shutdown, accept no new calls, but let the running ones finish. The token is polled
-        // once to register the waker, and after that only when the cheaper flag is set.
+        // On shutdown, accept no new calls, but let the running calls finish. Reading
+        // `is_triggered` is cheaper than polling the shutdown token. So the token is polled once to
+        // register the waker, and after that only when `is_triggered` is set.
         let should_poll_token = !has_polled_token || shutdown.is_triggered.load(Ordering::Acquire);
         has_polled_token = true;
         if should_poll_token && !is_shutting_down && shutdown_requested.as_mut().poll(cx).is_ready()
@@ -238,7 +241,11 @@ async fn serve_connection<
             while let Poll::Ready(Some(())) = calls.poll_next_unpin(cx) {}
         }
 
-        if connection_poll.is_pending() && budget.poll_stalled(cx, &mut review_timer).is_ready() {
+        // Close the connection if it is stalled: its peer does not read the responses, and other
+        // connections need their memory.
+        if connection_poll.is_pending()
+            && budget.poll_stalled(cx, &mut stall_check_timer).is_ready()
+        {
             tracing::debug!(%peer, "closed a gRPC connection that does not take its responses");
             return Poll::Ready(Ok(()));
         }
@@ -296,37 +303,37 @@ async fn handle_call<S: MessagingService>(
         _ => MAX_OTHER_REQUEST_BYTES,
     };
 
-    // Once `messages` has read the request, it holds the request's memory reservation until it is
-    // dropped, which is usually at the end of the call.
-    let mut messages = GrpcRequestStream::new(body, Arc::clone(budget), max_bytes);
+    // When `request_stream` reads the request, it reserves memory for it. The reservation lasts
+    // until `request_stream` is dropped, which is usually at the end of the call.
+    let mut request_stream = GrpcRequestStream::new(body, Arc::clone(budget), max_bytes);
 
     let caller = match service.authenticate(GrpcCallContext::new(head.headers, peer)) {
         Ok(caller) => caller,
         Err(authentication_error) => {
-            return Box::pin(refuse(method, messages, authentication_error)).await;
+            return Box::pin(refuse(method, request_stream, authentication_error)).await;
         }
     };
     budget.is_authenticated.store(true, Ordering::Relaxed);
 
-    /// Dispatches on the method. Each row maps a gRPC method with a single response to the function
-    /// of `service` that serves it.
+    /// Dispatches on the gRPC method. Each argument pairs the name of a method that has a single
+    /// response with the function of `service` that serves the method.
     ///
-    /// Every call allocates and moves as much state as the largest future in this `match` has. To
-    /// keep that small, all futures are boxed except that of `SendMessage`, the most frequent
-    /// method.
+    /// The future of `handle_call` is as large as the largest future in this `match`, and every
+    /// call allocates and moves it. To keep it small, the futures of all methods are boxed, except
+    /// that of `SendMessage`, the most frequent method.
     macro_rules! serve {
         ($($name:literal $method:ident,)*) => {
             match method {
-                "SendMessage" => GrpcResponseBody::single(&service.send_message(caller, messages.single().await?).await),
-                $($name => GrpcResponseBody::single(&Box::pin(service.$method(caller, messages.single().await?)).await),)*
+                "SendMessage" => GrpcResponseBody::single(&service.send_message(caller, request_stream.single().await?).await),
+                $($name => GrpcResponseBody::single(&Box::pin(service.$method(caller, request_stream.single().await?)).await),)*
                 "ReceiveMessage" => {
-                    let request = messages.single().await?;
+                    let request = request_stream.single().await?;
                     // A long poll must not hold request memory that senders may need.
-                    drop(messages);
+                    drop(request_stream);
                     let received = Box::pin(service.receive_message(caller, request)).await;
                     received.map_or_else(GrpcResponseBody::status, GrpcResponseBody::chunks)
                 }
-                "Telemetry" => GrpcResponseBody::commands(Box::pin(service.telemetry(caller, messages)).await?),
+                "Telemetry" => GrpcResponseBody::commands(Box::pin(service.telemetry(caller, request_stream)).await?),
                 _ => return Err(GrpcError::unimplemented(format!("{path} is not served"))),
             }
         };

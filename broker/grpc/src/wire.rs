@@ -146,10 +146,10 @@ impl GrpcRequestStream {
     }
 
     /// Reserves memory for a partly received message, and reads until the buffer has `length`
-    /// bytes, which include the prefix.
+    /// bytes. `length` includes the message's gRPC length prefix.
     ///
-    /// Fails if the call cannot wait for memory, or if the sender stalls while others need the
-    /// memory.
+    /// Fails if too many calls are already waiting for memory. Also fails if the sender stalls
+    /// while other calls need the reserved memory.
     async fn read_rest_of_message(&mut self, length: usize) -> Result<(), GrpcError> {
         let no_memory = || GrpcError::resource_exhausted("no memory for this request now");
         let Some(memory) = self.budget.reserve_request(length).await else {
@@ -160,14 +160,15 @@ impl GrpcRequestStream {
 
         let mut progress = SlowPeerDetector::default();
         while self.buffer.len() < length {
-            // Wake up at least once per interval, so that a silent sender is noticed too.
+            // The timeout is not an error. It only ends the wait, so that the check below also
+            // notices a sender that sends nothing.
             let previous_len = self.buffer.len();
             if let Ok(read) = tokio::time::timeout(REVIEW_INTERVAL, self.read_frame()).await {
                 read?;
             }
             progress.transferred(self.buffer.len() - previous_len);
 
-            // Evict a stalled sender only if others need its memory.
+            // Evict a stalled sender only if other calls need its memory.
             let is_incomplete = self.buffer.len() < length;
             if progress.is_stalled(is_incomplete, tokio::time::Instant::now())
                 && memory.pool().is_exhausted()
@@ -200,9 +201,9 @@ impl GrpcRequestStream {
             .await?
             .ok_or_else(|| GrpcError::internal("the request has no message"))?;
 
-        // Wait for the end of the request. Any byte that arrives before it belongs to a second
-        // message. If the call holds reserved memory, the wait has a deadline, so that a client
-        // cannot hold that memory forever.
+        // Wait for the end of the request. Any further byte would belong to a second message. If
+        // the call holds reserved memory, the wait has a deadline, so that a client cannot hold
+        // that memory forever.
         let deadline = self
             .memory
             .is_some()
@@ -365,9 +366,9 @@ impl Body for GrpcResponseBody {
             Self::Chunks(chunks) => chunks.next().map(|chunk| chunk.0.freeze()),
             Self::Commands(commands) => match ready!(commands.poll_next_unpin(cx)) {
                 Some(Ok(command)) => {
-                    let mut part = BytesMut::new();
-                    put_message(&command, &mut part);
-                    Some(part.freeze())
+                    let mut data = BytesMut::new();
+                    put_message(&command, &mut data);
+                    Some(data.freeze())
                 }
                 Some(Err(failure)) => {
                     failure.write_to(&mut trailers);
@@ -379,7 +380,7 @@ impl Body for GrpcResponseBody {
         };
 
         let frame = match next_data {
-            Some(part) => Frame::data(part),
+            Some(data) => Frame::data(data),
             None => {
                 *self = Self::Ended;
 

@@ -35,15 +35,16 @@ impl DeliveryTimeLimits {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct IllegalDeliveryTime;
 
-/// Returns the time of the message's timer slot (`TIMER_OUT_MS`), or `None` if the message is
-/// delivered at once (upstream `HookUtils.transformTimerMessage`).
+/// Returns the time of the timer slot in which the message is due, which is the value for its
+/// `TIMER_OUT_MS` property. Returns `None` if the message is to be delivered at once. This follows
+/// upstream's `HookUtils.transformTimerMessage`.
 pub(crate) fn delivery_slot_ms(
     properties: &[u8],
     now: i64,
     limits: &DeliveryTimeLimits,
 ) -> Result<Option<i64>, IllegalDeliveryTime> {
-    // A message that already has a slot has waited before: a client is resending a delivered
-    // message with all its properties. Do not delay it again.
+    // A message that already has `TIMER_OUT_MS` was delayed and delivered before, and a client is
+    // now resending it with all its properties. Do not delay it again.
     if find_property(properties, TIMER_OUT_MS).is_some() {
         return Ok(None);
     }
@@ -65,8 +66,9 @@ pub(crate) fn delivery_slot_ms(
         _ => value,
     };
 
-    // A message that is already due is delivered at once. But if it is a recall marker, which has
-    // `TIMER_DEL_UNIQKEY`, it comes too late to recall its target.
+    // A message that is already due is delivered at once. The exception is a recall marker, which
+    // has `TIMER_DEL_UNIQKEY` and cancels a delayed message. That message is already due too, so
+    // the recall is rejected as too late.
     if deliver_at <= now {
         return match find_property(properties, TIMER_DEL_UNIQKEY) {
             Some(_) => Err(IllegalDeliveryTime),

@@ -48,21 +48,22 @@ impl<'a> SendAckWriter<'a> {
         }
     }
 
-    /// Appends to `out` each of a connection's `responses` that can be sent now, and queues the
-    /// others in the broker's table of pending acks.
+    /// Handles the `acks` for the sends of one connection. An ack that can be sent now is encoded
+    /// into `out`. Every other ack is queued in the broker's table of pending acks.
     pub fn write_acks(
         &mut self,
         connection: &Arc<Connection>,
-        responses: impl Iterator<Item = PendingSendAck>,
+        acks: impl Iterator<Item = PendingSendAck>,
         out: &mut BytesMut,
         msg_id_buffer: &mut String,
     ) {
         let broker = self.broker;
         let encoder = broker.pending_send_acks.encoder();
 
-        for PendingSendAck { level, ack } in responses {
-            // If the log has reached the message, respond now. Otherwise queue the response; `wait`
-            // hands it back if the log has reached the message in the meantime.
+        for PendingSendAck { level, ack } in acks {
+            // An ack is ready once the log has reached the end of its message, at the ack's
+            // `level`. `wait` queues an ack that is not ready. But if the log has caught up in the
+            // meantime, `wait` returns the ack instead.
             let reached_offset = level.reached(&self.watermarks, self.replicated_phy_offset);
             let ready_ack = if reached_offset >= ack.end_phy_offset {
                 Some(broker.pending_send_acks.check_epoch(level, ack))
@@ -226,7 +227,8 @@ impl GroupCommit {
 }
 
 impl GroupCommitBatch {
-    /// Writes the log, wakes the waiting tasks and sends the responses. Leaves the batch empty.
+    /// Commits this batch: writes the appended records to the log, wakes the tasks that wait for
+    /// that write, and sends the acks. Leaves the batch empty.
     fn commit(&mut self, broker: &BrokerState) {
         self.socket_read_count = 0;
         self.request_bytes = 0;
@@ -238,8 +240,8 @@ impl GroupCommitBatch {
             return;
         }
 
-        // `acks` is grouped by connection, so each connection takes its `count` responses from the
-        // front and gets them in one write.
+        // The acks of one connection are adjacent in `acks`. For each connection, take its `count`
+        // acks from the front, and send them in one write.
         let mut ack_writer = SendAckWriter::new(broker);
         let mut acks = self.acks.drain(..);
         for (connection, count) in self.ack_counts_by_connection.drain(..) {
@@ -256,8 +258,8 @@ impl GroupCommitBatch {
         }
         ack_writer.end();
 
-        // Pop responses also pass through this buffer and can make it large. No memory budget
-        // counts it, so do not keep a large one.
+        // Pop responses also pass through `response_buffer`, and can make it large. The buffer is
+        // not charged to any memory budget, so free it if it has become large.
         if self.response_buffer.capacity() > memory::LARGE_BYTES {
             self.response_buffer = BytesMut::new();
         }
@@ -284,9 +286,11 @@ impl DurabilityRequirement {
         }
     }
 
-    /// Waits until the requirement is met. This is for a request that runs in a task and has no
-    /// remoting connection. During the wait, `bytes` are counted as in flight. Timeouts are
-    /// measured from `received_at`.
+    /// Waits until the log has reached `end_phy_offset` at the required ack level. This method
+    /// serves requests that run in a task and have no remoting connection.
+    ///
+    /// During the wait, the request counts as `bytes` bytes in flight. Timeouts are measured from
+    /// `received_at`.
     ///
     /// # Errors
     ///
@@ -303,11 +307,12 @@ impl DurabilityRequirement {
             end_phy_offset,
             pending_ack_table_epoch: ack_epoch,
         } = self;
-        let reached = || broker.reached(level);
+        let reached_offset = || broker.reached(level);
 
-        // Return at once if the log has reached the position. The epoch must be unchanged too: a
-        // new epoch means that the records may have been truncated.
-        if reached() >= end_phy_offset && broker.pending_send_acks.epoch() == ack_epoch {
+        // Return at once if the log has already reached `end_phy_offset`. This requires that the
+        // epoch is still that of the append, because a new epoch means that the log may have been
+        // truncated.
+        if reached_offset() >= end_phy_offset && broker.pending_send_acks.epoch() == ack_epoch {
             broker
                 .node
                 .metrics
@@ -316,8 +321,8 @@ impl DurabilityRequirement {
             return Ok(());
         }
 
-        // Otherwise, wait in the same table as remoting sends, with a notifier in place of a
-        // connection.
+        // Otherwise, queue an ack in the table of pending acks, as a remoting send does. The
+        // outcome goes to a notifier instead of a connection.
         let notifier = Arc::new(DurabilityWaiter::default());
         let ack = SendAck::with_notifier(
             Arc::clone(&notifier),
@@ -326,10 +331,13 @@ impl DurabilityRequirement {
             received_at,
         );
 
-        // The writer encodes nothing here. It is used only for `end`, which fails the queued ack if
-        // the store has failed.
+        // If the store has failed, a queued ack would wait forever. `SendAckWriter::end` fails the
+        // ack in that case, which is the only purpose of the writer here.
         let mut ack_writer = SendAckWriter::new(broker);
-        match broker.pending_send_acks.wait_detached(level, ack, reached) {
+        match broker
+            .pending_send_acks
+            .wait_detached(level, ack, reached_offset)
+        {
             Some(ready_ack) => notifier.complete(ready_ack.response_code, None),
             None => ack_writer.has_queued_acks = true,
         }

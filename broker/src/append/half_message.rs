@@ -168,13 +168,16 @@ impl<'a> HalfMessage<'a> {
         properties
     }
 
-    /// Decides what to do with this half message in a round of checks.
+    /// Decides what to do with this half message in a round of transaction checks. A check asks the
+    /// producer whether to commit the message.
     ///
-    /// The producer is asked only after a waiting period: the message's immunity time if it has
-    /// one, and otherwise the transaction timeout, which applies only to the first check.
+    /// A check needs a waiting period to be over. If the message has an immunity time, that time is
+    /// the waiting period. Otherwise the first check waits for the transaction timeout, and later
+    /// checks do not wait.
     pub(crate) fn examine(&self, round: &TransactionCheckParams) -> TransactionCheckAction {
         let record = &self.record;
         let check_count = self.check_times();
+
         // Give up on a message that was checked too often or is too old. Its age is measured from
         // the store timestamp, because the producer's clock may be wrong.
         let is_too_old =
@@ -183,20 +186,21 @@ impl<'a> HalfMessage<'a> {
             return TransactionCheckAction::GiveUp;
         }
 
-        // The waiting period starts when the broker stored the original message. A copy has a later
-        // store timestamp of its own, so for a copy use the producer's timestamp as an
-        // approximation.
-        let start_ms = match self.check_times {
-            None if self.offset.queue_offset == self.offset.original_queue_offset => {
-                record.store_timestamp
-            }
-            _ => record.born_timestamp.min(record.store_timestamp),
+        // The waiting period starts when the broker stored the original message. But this message may be
+        // a copy, because each check copies the message to the end of the half queue. A copy has a later
+        // store timestamp, so the producer's timestamp serves as an approximation.
+        let is_original = self.check_times.is_none()
+            && self.offset.queue_offset == self.offset.original_queue_offset;
+        let start_ms = if is_original {
+            record.store_timestamp
+        } else {
+            record.born_timestamp.min(record.store_timestamp)
         };
 
-        // Whether a waiting period of `ms` is still running. If the start is more than `ms` in the
-        // future, the clock was set back, and the period counts as over.
+        // Whether a waiting period of `period_ms` is still running. If `start_ms` is more than
+        // `period_ms` in the future, the clock was set back, and the period counts as over.
         let is_period_running =
-            |ms: i64| round.now_ms.saturating_sub(start_ms).saturating_abs() < ms;
+            |period_ms: i64| round.now_ms.saturating_sub(start_ms).saturating_abs() < period_ms;
         let immunity_ms = record
             .property(property::CHECK_IMMUNITY_TIME_IN_SECONDS)
             .and_then(|seconds| std::str::from_utf8(seconds).ok()?.trim().parse().ok())

@@ -105,13 +105,14 @@ pub(crate) fn put_message(
     }
 }
 
-/// Appends messages that the broker has produced, either all or none. The caller must then write
-/// the log.
+/// Appends messages that the broker has produced, either all or none. The messages are only
+/// buffered, so the caller must then have the store write the log.
 pub(crate) fn append_inner(
     broker: &BrokerState,
     messages: &[BrokerProducedMessage<'_>],
 ) -> Result<AppendResult, PutError> {
-    // Place all messages first, because each `PutMessage` borrows from its placement.
+    // First decide where each message is stored, because each `PutMessage` below borrows from that
+    // placement.
     let mut placements: SmallVec<[MessagePlacement<'_>; 4]> = SmallVec::new();
     for message in messages {
         placements.push(place(broker, message)?);
@@ -154,41 +155,42 @@ fn place<'a>(
     broker: &BrokerState,
     message: &BrokerProducedMessage<'a>,
 ) -> Result<MessagePlacement<'a>, PutError> {
-    let scanned = scan(message.properties.as_bytes());
+    let property_positions = scan(message.properties.as_bytes());
     let mut properties = Cow::Borrowed(message.properties.as_bytes());
-    let levels = broker.schedule.levels();
-    let level = message.delay_level.min(levels.max());
+    let delay_levels = broker.schedule.levels();
+    let delay_level = message.delay_level.min(delay_levels.max());
 
-    // A message that has to wait gets properties that name its real topic and queue. The schedule
-    // topic has one queue for each delay level, starting with queue 0 for level 1.
-    let (queue, tags_code) = if level > 0 {
+    // A message that has to wait gets properties that name its real topic and queue.
+    let (queue, tags_code) = if delay_level > 0 {
         let properties = properties.to_mut();
         set_property(properties, "REAL_TOPIC", message.topic.name().as_bytes());
         let queue_id = message.queue_id.to_string();
         set_property(properties, "REAL_QID", queue_id.as_bytes());
+
+        // The schedule topic has one queue for each delay level: level 1 uses queue 0.
         let schedule_topic = system_topic(broker, SCHEDULE_TOPIC)?;
-        let queue = Arc::clone(queue_of(broker, &schedule_topic, level - 1)?);
-        (queue, TagsCode::DelayMs(levels.delay_ms(level)))
+        let queue = Arc::clone(queue_of(broker, &schedule_topic, delay_level - 1)?);
+        (queue, TagsCode::DelayMs(delay_levels.delay_ms(delay_level)))
     } else {
-        let tags = TagsCode::Hash(tags_code(&message.properties[scanned.tags]));
-        let queue = match timer_slot_of(broker, message, scanned.has_delivery_time)? {
+        let tags_hash = TagsCode::Hash(tags_code(&message.properties[property_positions.tags]));
+        let queue = match timer_slot_of(broker, message, property_positions.has_delivery_time)? {
             Some(slot_ms) => {
-                let name = message.topic.name();
-                set_timer_target(properties.to_mut(), name, message.queue_id, slot_ms);
+                let real_topic = message.topic.name();
+                set_timer_target(properties.to_mut(), real_topic, message.queue_id, slot_ms);
                 let timer_topic = system_topic(broker, TIMER_TOPIC)?;
                 Arc::clone(queue_of(broker, &timer_topic, 0)?)
             }
             None => Arc::clone(queue_of(broker, message.topic, message.queue_id)?),
         };
-        (queue, tags)
+        (queue, tags_hash)
     };
 
     Ok(MessagePlacement {
         queue,
         properties,
         tags_code,
-        unique_key: &message.properties[scanned.unique_key],
-        keys: &message.properties[scanned.keys],
+        unique_key: &message.properties[property_positions.unique_key],
+        keys: &message.properties[property_positions.keys],
     })
 }
 

@@ -70,15 +70,16 @@ impl PropertyScanCache {
 /// Finds the properties that the broker acts on, in one pass over `bytes`, which is a sequence of
 /// `name \x01 value \x02` entries.
 ///
-/// The result for UNIQ_KEY, KEYS and TAGS must depend only on their positions and not on their
-/// values, because [`PropertyScanCache`] reuses it for other values.
+/// For UNIQ_KEY, KEYS and TAGS, the result must depend only on where the values are, and not on
+/// their content. [`PropertyScanCache`] reuses the result for messages that differ only in these
+/// values.
 pub(crate) fn scan(bytes: &[u8]) -> ScannedProperties {
     let mut scanned = ScannedProperties::default();
     let mut name_start = 0;
 
     while name_start < bytes.len() {
-        // `next_separator` stops at both kinds of separator. The first one ends the name. The value
-        // may contain further name-value separators, so skip those to find the end of the entry.
+        // `next_separator` stops at both `\x01` and `\x02`. The first separator ends the name. The
+        // value may itself contain `\x01`, so skip every `\x01` to find the end of the entry.
         let name_end = next_separator(bytes, name_start);
         let mut entry_end = name_end;
         while bytes.get(entry_end) == Some(&NAME_VALUE_SEPARATOR) {
@@ -99,7 +100,7 @@ pub(crate) fn scan(bytes: &[u8]) -> ScannedProperties {
                         .unwrap_or_default()
                         .trim()
                         .parse();
-                    // An empty value is not invalid, because upstream drops a property without a
+                    // An empty value is accepted, because upstream drops a property without a
                     // value.
                     scanned.has_invalid_delay = level.is_err() && !value.is_empty();
                     scanned.delay_level = level.unwrap_or(0);

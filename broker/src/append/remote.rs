@@ -54,8 +54,10 @@ fn writable_master(route: &TopicRouteData, queues: &QueueData) -> Option<EscapeD
     })
 }
 
-/// Builds the request that sends `message` to `destination`. Messages from the same source queue go
-/// to the same queue there. `default_group` is the producer group to use if the message names none.
+/// Builds the request that sends `message` to another broker, the `destination`. All messages from
+/// one local queue go to the same queue of the destination.
+///
+/// `default_group` is used as the producer group if the message has no `PGROUP` property.
 pub(crate) fn request(
     message: &EscapeMessage<'_>,
     destination: &EscapeDestination,

@@ -96,8 +96,9 @@ impl GroupLinks {
         )))
     }
 
-    /// Returns the link to the master of `group` at `address`, and creates it if there is no usable
-    /// one. The link may not be connected yet. Concurrent calls get the same link.
+    /// Returns the link to the master of the broker group `group` at `address`. Creates the link if
+    /// there is no usable one. The link may not be connected yet. Concurrent calls get the same
+    /// link.
     fn link_to(&self, broker: &BrokerState, group: &str, address: String) -> Arc<MasterLink> {
         let mut links = self.links.lock();
         let is_usable = |link: &Arc<MasterLink>| {
@@ -106,15 +107,20 @@ impl GroupLinks {
                 && !link.graceful_close_signal.is_cancelled()
                 && (is_connecting() || link.connection().is_some())
         };
-        let existing_link = links.remove(group).map(|(link, _)| link).filter(is_usable);
+        let existing_link = links
+            .remove(group)
+            .map(|(link, _route_checked_at)| link)
+            .filter(is_usable);
 
         let link = existing_link.unwrap_or_else(|| {
-            // Use term 0, which is older than any real term, so that a former master at this
-            // address forwards the request to its successor.
-            let new_link = |address| MasterLink::new(broker, group, 0, address);
+            // The link names the term of the master that it expects. Use a term that is older than
+            // any real term. If the broker at `address` is no longer master, it then forwards the
+            // requests to the newer master.
+            const OLDEST_TERM: u64 = 0;
+            let new_link = |address| MasterLink::new(broker, group, OLDEST_TERM, address);
 
-            // A client's new link needs a permit from the pool. Without one, the client uses the
-            // shared link. Links that belong to no client are not limited.
+            // `pool` is set if these links belong to one client. Such links are limited: each needs
+            // a permit from the pool. If no permit is left, use the link that all clients share.
             let Some(pool) = &self.pool else {
                 return new_link(address);
             };

@@ -155,7 +155,8 @@ impl ClientForwarder {
 
     /// Decides whether to serve, hold, forward or refuse a request.
     ///
-    /// `sender_term` is the request's [`MASTER_TERM`], if it has been forwarded before.
+    /// `sender_term` is set if another broker has forwarded the request to this one. It is the
+    /// request's [`MASTER_TERM`] field.
     pub(crate) fn decide(
         &mut self,
         broker: &BrokerState,
@@ -165,26 +166,27 @@ impl ClientForwarder {
     ) -> ForwardDecision {
         let role = broker.node.role.current();
         let now = Instant::now();
-        let is_elected = broker.node.elects_master();
+        let elects_master = broker.node.elects_master();
         let is_copying_log =
             role.role == ReplicaRole::Slave && broker.metadata_sync.is_initial_copy();
 
-        // A slave normally serves these requests itself, but not during the initial copy of its
-        // log: the client may already have had a response from the master, and one from the
-        // incomplete log would look like a step back. Hold the request briefly, and then refuse it.
-        if is_elected && is_copying_log && policy == ForwardPolicy::IfUndecided {
-            return match self.hold_within(max_hold(broker) / 4, now) {
+        // A slave normally serves `IfUndecided` requests from its own log. During the initial copy
+        // that log is incomplete, so the client could get older data than it has already had from
+        // the master. Hold the request briefly, and then refuse it.
+        if elects_master && is_copying_log && policy == ForwardPolicy::IfUndecided {
+            let max_catch_up_hold = max_hold(broker) / 4;
+            return match self.hold_within(max_catch_up_hold, now) {
                 Some(delay) => ForwardDecision::Hold(delay),
                 None => ForwardDecision::Refuse(unavailable("this broker is catching up")),
             };
         }
 
-        if !policy.applies_to(&role, is_elected) || !can_act_for_clients(broker) {
+        if !policy.applies_to(&role, elects_master) || !can_act_for_clients(broker) {
             return ForwardDecision::Local;
         }
 
-        // Before anything else is served or forwarded, give up a link that leads to a former
-        // master.
+        // The *link* is this client's connection to the master. If the link leads to a former
+        // master, give it up before anything else is served or forwarded.
         let master = forwarding_target(broker, &role, sender_term);
         if let Some(delay) = self.retire_outdated_link(broker, role.term, master, now) {
             return ForwardDecision::Hold(delay);
@@ -216,27 +218,27 @@ impl ClientForwarder {
             }
         }
 
-        // No link is open. Hold the request while waiting can help: during a planned handover if
-        // the policy asks for that, while the link connects, or until a master is elected if this
-        // broker cannot serve the request. After that, serve it here if a slave may, or else refuse
-        // it.
-        let slave_may_serve = matches!(
-            policy,
-            ForwardPolicy::IfReachable | ForwardPolicy::AfterHandover
-        );
-        let can_serve = slave_may_serve && role.role == ReplicaRole::Slave && !is_copying_log;
+        // No link is open. `AfterHandover` asks to hold the request for as long as a planned change
+        // of the master takes.
         if policy == ForwardPolicy::AfterHandover
             && let Some(delay) = self.hold_within(HANDOVER_TIME, now)
         {
             return ForwardDecision::Hold(delay);
         }
 
-        let should_wait = is_connecting || (is_elected && !can_serve);
+        // Waiting helps while the link connects. Waiting for an election helps too, unless this broker
+        // can serve the request itself. Once the wait is over, serve the request here or refuse it.
+        let slave_may_serve = matches!(
+            policy,
+            ForwardPolicy::IfReachable | ForwardPolicy::AfterHandover
+        );
+        let can_serve = slave_may_serve && role.role == ReplicaRole::Slave && !is_copying_log;
+        let should_wait = is_connecting || (elects_master && !can_serve);
         let hold_delay = if should_wait { self.hold(broker) } else { None };
         match hold_delay {
             Some(delay) => ForwardDecision::Hold(delay),
             None if can_serve => ForwardDecision::Local,
-            None if is_elected => ForwardDecision::Refuse(unavailable(
+            None if elects_master => ForwardDecision::Refuse(unavailable(
                 "this broker does not lead its group, and cannot reach a master",
             )),
             None => ForwardDecision::Refuse(RequestError::new(
@@ -724,13 +726,13 @@ impl MasterLink {
         }
     }
 
-    /// Forwards a client's request, which must not be oneway. The request is sent before this
-    /// function returns, so that successive calls keep their order. The master authorizes it for
-    /// the same principal.
+    /// Forwards a client's request to the master, which authorizes it as a request of `principal`.
+    /// The request must not be oneway. It is sent before this function returns, so that successive
+    /// calls keep their order.
     ///
     /// The future fails if no response arrives, in which case the request may still have taken
-    /// effect. A pull or a pop also fails as soon as the group has another master, or this broker
-    /// stops.
+    /// effect. A *poll* (a pull or a pop) also fails as soon as the broker group has another
+    /// master, or this broker stops.
     pub(crate) fn send(
         self: &Arc<Self>,
         broker: &Arc<BrokerState>,
@@ -749,16 +751,17 @@ impl MasterLink {
                 return Err(unavailable("the connection to the master is closed"));
             };
 
-            // A poll may wait for long, so it is cancelled when the link is outdated, and newer
-            // requests do not wait for it. Any other request counts as in flight, and fails if the
-            // link is superseded before its response arrives.
             let response = if is_poll {
+                // A poll may wait a long time for messages. So it is cancelled when the master changes or
+                // the link closes, and the client's newer requests do not wait for it.
                 tokio::select! {
                     biased;
                     response = connection.invoke(request, POLL_TIMEOUT) => response,
                     () = link.wait_until_outdated(&broker) => return Err(unavailable("the master changes")),
                 }
             } else {
+                // Any other request counts as in flight. It fails if the client's newer requests stop
+                // using this link before the response arrives, because they may have overtaken it.
                 let _in_flight_guard = InFlightRequestGuard::count(&link.in_flight_requests);
                 tokio::select! {
                     biased;
@@ -769,7 +772,7 @@ impl MasterLink {
             response.map_err(outcome_unknown)
         });
 
-        // Poll once now: that sends the request.
+        // Run the future up to its first wait, which sends the request now.
         let early_outcome = response.as_mut().now_or_never();
         async move {
             match early_outcome {

@@ -87,14 +87,16 @@ pub(super) fn no_message() -> Status {
 }
 
 impl GrpcGateway {
-    /// Serves a receive call. If `other_group` names a broker group, the messages come from the
-    /// lite topics of that group's master. Otherwise they come from this broker, or from its master
-    /// if the call is forwarded.
+    /// Serves a receive call.
+    ///
+    /// If `other_broker_group` is set, the messages come from the lite topics on the master of that
+    /// broker group. Otherwise they come from this broker's own group: from this broker, or from
+    /// its master if the call is forwarded.
     pub(super) async fn receive_at(
         &self,
         caller: &GrpcCaller,
         request: ReceiveMessageRequest,
-        other_group: Option<&str>,
+        other_broker_group: Option<&str>,
     ) -> Result<ReceiveMessageStream, Status> {
         let broker = &self.broker;
         let received_at = Instant::now();
@@ -107,8 +109,9 @@ impl GrpcGateway {
             queue.topic,
         )?;
 
-        // Only a push consumer asks the broker to renew its leases. A simple consumer chooses the
-        // invisible time itself.
+        // A received message is leased to its consumer, and is invisible to other consumers until
+        // the lease expires. A push consumer asks the broker to renew its leases. A simple consumer
+        // chooses the invisible time itself.
         let is_push = request.auto_renew;
         let invisible_ms = if is_push {
             LEASE_MS
@@ -122,9 +125,11 @@ impl GrpcGateway {
             ));
         }
 
-        // If the call changes the client's subscriptions, register them as a heartbeat would.
+        // If the call changes the client's subscriptions, register the new subscriptions as a
+        // heartbeat would.
         let filter = filter_of(request.filter_expression.as_ref());
-        if session.add_subscription((&subject, filter), is_push)? {
+        let has_subscription_changed = session.add_subscription((&subject, filter), is_push)?;
+        if has_subscription_changed {
             Box::pin(session.heartbeat(&caller.principal)).await?;
         }
 
@@ -139,10 +144,10 @@ impl GrpcGateway {
             MAX_BATCH
         };
         let options = PopOptions {
-            // An ordered push consumer polls all its queues at once, so each call pops only from
-            // the queue that it names. All other calls pop from any queue (-1). In particular, a
-            // simple consumer polls its queues one after the other, and would otherwise wait on an
-            // empty one.
+            // An ordered push consumer polls all its queues at once, so each of its calls pops only
+            // from the queue that the call names. All other calls pop from any queue (-1). This
+            // matters for a simple consumer: it polls its queues one after the other, so an empty
+            // queue would hold it up.
             queue_id: if is_ordered && is_push && !is_lite {
                 queue.id
             } else {
@@ -161,15 +166,15 @@ impl GrpcGateway {
         let requested_ms = request.long_polling_timeout.map(|time| time.millis());
         let poll_duration = poll_time(requested_ms, caller.call.timeout());
 
-        if let Some(group) = other_group {
+        if let Some(broker_group) = other_broker_group {
             let link = Box::pin(session.other_master_connections.get(
                 broker,
                 &subject.topic,
-                group,
+                broker_group,
             ))
             .await?;
             return Box::pin(self.receive_from_master(
-                (group, &link),
+                (broker_group, &link),
                 &subject,
                 options,
                 poll_duration,
@@ -177,10 +182,12 @@ impl GrpcGateway {
             .await;
         }
 
-        // Forward the call if this broker is not the master. Calls of ordered push consumers are
-        // not forwarded, because nobody would renew their leases, and after a lease expires, the
-        // next message of its queue would be processed concurrently. Such a consumer finds the
-        // master with its next assignment.
+        // Forward the call if this broker is not the master.
+        //
+        // Calls of ordered push consumers are not forwarded, because nobody would renew their
+        // leases. Once a lease has expired, the next message of the queue would be processed
+        // concurrently with the leased message. Such a consumer finds the master when it next
+        // queries its queue assignment.
         let may_forward = !(is_ordered && is_push);
         if may_forward && let Some(link) = self.master_link(&session, ForwardPolicy::Always).await?
         {
@@ -200,52 +207,61 @@ impl GrpcGateway {
             .pop_here(&session, &pop_request, received_at, poll_duration)
             .await?;
 
-        // Respond only once the leases are durable, and release them if the call ends before that.
+        // Respond only once the leases are durable. If the call ends earlier, the guard releases
+        // the leases.
         let durability = popped.durability;
-        let mut undelivered = UndeliveredPopGuard {
+        let mut undelivered_guard = UndeliveredPopGuard {
             broker,
             request: &pop_request,
             popped: Some(popped),
         };
         self.group_commit.write().await;
-        durability.wait(broker, 0, Instant::now()).await?;
+        let in_flight_bytes = 0;
+        durability
+            .wait(broker, in_flight_bytes, Instant::now())
+            .await?;
         if !session.is_open() {
             return Err(no_message());
         }
 
-        let delivered = undelivered.popped.take().ok_or_else(no_message)?;
+        let delivered = undelivered_guard.popped.take().ok_or_else(no_message)?;
         if is_push {
             session.track_leases(&pop_request, &delivered);
         }
         Ok(ReceiveMessageStream::new(broker, &pop_request, delivered))
     }
 
-    /// Pops messages from this broker. If there are none, waits for some until `poll` has passed
-    /// since `received_at`.
+    /// Pops messages from this broker. If there are no messages, waits for some until
+    /// `poll_duration` has passed since `received_at`.
     #[inline]
     async fn pop_here(
         &self,
         session: &GrpcSession,
-        job: &Arc<ValidatedPopRequest>,
+        request: &Arc<ValidatedPopRequest>,
         received_at: Instant,
-        poll: Duration,
+        poll_duration: Duration,
     ) -> Result<PopResult, Status> {
         let broker = &self.broker;
 
-        // Try once without waiting, which avoids boxing the long poll. Any outcome that is not
-        // final falls through to it.
-        match pop::attempt(broker, job) {
+        // Try once without waiting. If this attempt settles the call, the future of the long poll
+        // need not be allocated. In all other cases, continue with the long poll below.
+        match pop::attempt(broker, request) {
             PopAttemptOutcome::Popped(popped) => return Ok(*popped),
             PopAttemptOutcome::Refused(refused) => return Err(refused.into()),
-            PopAttemptOutcome::NoMessages if poll.is_zero() && broker.pop_leases.is_loaded() => {
+            PopAttemptOutcome::NoMessages
+                if poll_duration.is_zero() && broker.pop_leases.is_loaded() =>
+            {
                 return Err(no_message());
             }
             _ => {}
         }
 
-        let long_poll = Box::pin(pop::pop(broker, job, received_at + poll, || {
-            session.is_open()
-        }));
+        let long_poll = Box::pin(pop::pop(
+            broker,
+            request,
+            received_at + poll_duration,
+            || session.is_open(),
+        ));
         long_poll.await.map_err(|reason| match reason {
             EmptyPopReason::Refused(refused) => refused.into(),
             EmptyPopReason::NoMessages => no_message(),
@@ -256,30 +272,33 @@ impl GrpcGateway {
         })
     }
 
-    /// Forwards a receive call as a remoting pop over `link`, to the master of `group`.
+    /// Forwards a receive call as a remoting pop request over `link`, which leads to the master of
+    /// `broker_group`. The master waits for messages for up to `poll_duration`.
     async fn receive_from_master(
         &self,
-        (group, link): (&str, &Arc<MasterLink>),
+        (broker_group, link): (&str, &Arc<MasterLink>),
         subject: &Authorized<ConsumeAuthorizationRequest<'_>>,
         options: PopOptions<'_>,
-        poll: Duration,
+        poll_duration: Duration,
     ) -> Result<ReceiveMessageStream, Status> {
+        let (filter_type, filter_expression) = options.filter_type_and_expression;
         let header = PopMessageRequestHeader {
             consumer_group: subject.group.to_string(),
             topic: subject.topic.to_string(),
             queue_id: options.queue_id,
             max_msg_nums: options.max_count,
             invisible_time: options.invisible_ms,
-            poll_time: i64::try_from(poll.as_millis()).unwrap_or(0),
+            poll_time: i64::try_from(poll_duration.as_millis()).unwrap_or(0),
             init_mode: options.new_group_starts_from_last.into(),
-            exp_type: Some(options.filter_type_and_expression.0.to_owned()),
-            exp: Some(options.filter_type_and_expression.1.to_owned()),
+            exp_type: Some(filter_type.to_owned()),
+            exp: Some(filter_expression.to_owned()),
             order: Some(options.order_attempt_id.is_some()),
             attempt_id: options.order_attempt_id.map(String::from),
             ..PopMessageRequestHeader::default()
         };
 
-        // A pop from lite topics has its own request code, with a subset of these fields.
+        // A pop from lite topics has its own request code, and its header takes only some of the
+        // fields of `header`.
         let request = match options.lite_client_id {
             None => RemotingCommand::request(request_code::POP_MESSAGE).with_header(&header),
             Some(client_id) => {
@@ -300,12 +319,13 @@ impl GrpcGateway {
         // If no response arrives, report that there is no message, so that the client simply polls
         // again.
         let outcome = link.send(&self.broker, subject.principal(), request).await;
-        let response = RequestError::check(outcome.map_err(|_| no_message())?)?;
+        let response = outcome.map_err(|_| no_message())?;
+        let response = RequestError::check(response)?;
 
         let is_lite = options.lite_client_id.is_some();
         let stream = ReceiveMessageStream::of_response(
             &self.broker,
-            group,
+            broker_group,
             &subject.topic,
             is_lite,
             &response,
@@ -330,10 +350,11 @@ impl GrpcGateway {
             request.topic,
         )?;
 
-        // An entry with an invalid handle gets its status at once. The other entries keep `None`
-        // for now, and their handles are collected in the same order.
+        // Build the result entries. An entry with an invalid receipt handle gets its error status
+        // at once. An entry with a valid handle has no status yet, and its handle is collected in
+        // `handles`.
         let mut handles = Vec::with_capacity(request.entries.len());
-        let mut entries = Vec::with_capacity(request.entries.len());
+        let mut results = Vec::with_capacity(request.entries.len());
         for entry in request.entries {
             let status = match self.parse_handle(&entry.receipt_handle) {
                 Ok(handle) => {
@@ -342,40 +363,48 @@ impl GrpcGateway {
                 }
                 Err(status) => Some(status),
             };
-            entries.push(AckMessageResultEntry {
+            results.push(AckMessageResultEntry {
                 status,
                 message_id: entry.message_id,
                 receipt_handle: entry.receipt_handle,
             });
         }
 
-        // Each handle is acknowledged at the broker group that has leased its message.
-        let mut outcomes = Vec::with_capacity(handles.len());
-        for run in handles.chunk_by(|a, b| a.broker_name == b.broker_name) {
-            let run_outcomes = match self
-                .link_to_lease_owner(&session, &subject.topic, &run[0])
+        // Acknowledge each message at the broker group that has leased it. Consecutive handles of
+        // the same broker group are acknowledged together.
+        let mut statuses = Vec::with_capacity(handles.len());
+        for group_handles in handles.chunk_by(|a, b| a.broker_name == b.broker_name) {
+            let group_statuses = match self
+                .link_to_lease_owner(&session, &subject.topic, &group_handles[0])
                 .await?
             {
-                None => self.acknowledge_here(&subject, run).await?,
-                Some(link) => Box::pin(self.acknowledge_at_master(&link, &subject, run)).await,
+                None => self.acknowledge_here(&subject, group_handles).await?,
+                Some(link) => {
+                    Box::pin(self.acknowledge_at_master(&link, &subject, group_handles)).await
+                }
             };
-            outcomes.extend(run_outcomes);
+            statuses.extend(group_statuses);
         }
 
-        // `outcomes` has one status for each valid handle, in order.
-        let valid_entries = entries.iter_mut().filter(|entry| entry.status.is_none());
-        for (entry, outcome) in valid_entries.zip(outcomes) {
+        // `statuses` has one status for each valid handle, in order. Fill them into the entries
+        // that have no status yet.
+        let valid_entries = results.iter_mut().filter(|entry| entry.status.is_none());
+        for (entry, outcome) in valid_entries.zip(statuses) {
             entry.status = Some(outcome);
         }
 
         if let Some(tracer) = self.tracer(caller) {
-            for entry in entries.iter().filter(|entry| is_ok(&entry.status)) {
-                let id = &entry.message_id;
-                let handle = &entry.receipt_handle;
-                tracer.consumed(&subject.group, id, handle, true);
+            for entry in results.iter().filter(|entry| is_ok(&entry.status)) {
+                let is_success = true;
+                tracer.consumed(
+                    &subject.group,
+                    &entry.message_id,
+                    &entry.receipt_handle,
+                    is_success,
+                );
             }
         }
-        Ok(entries)
+        Ok(results)
     }
 
     /// Acknowledges messages that this broker has leased, and returns a status for each handle.
@@ -390,25 +419,29 @@ impl GrpcGateway {
 
         let mut encoder = PopLeaseRecordEncoder::default();
         let now = broker.node.clock.now_ms();
-        let mut outcomes = Vec::with_capacity(handles.len());
+        let mut statuses = Vec::with_capacity(handles.len());
 
-        // `acknowledge_all` reports one outcome for each handle, in order, so the number of
-        // outcomes so far is the index of the current handle.
+        // `record_outcome` converts the outcome of one acknowledgement into a status.
+        // `acknowledge_all` below calls it once for each handle, in order. So the number of
+        // statuses so far is the index of the current handle.
         let mut record_outcome = |outcome| {
-            let handle = &handles[outcomes.len()];
+            let handle = &handles[statuses.len()];
             let expires_at = handle.batch.pop_time.saturating_add(handle.invisible_ms);
-            outcomes.push(match outcome {
+            statuses.push(match outcome {
                 PopAckOutcome::Released => Status::ok(),
-                // The lease has ended before its expiry, so the message was acknowledged before.
-                // That is a success: a client repeats an acknowledgement if it got no response.
+                // The lease is gone although it has not expired yet, so the message was already
+                // acknowledged. Report success, because a client repeats an acknowledgement if it
+                // got no response.
                 PopAckOutcome::EndedBefore if now < expires_at => Status::ok(),
                 PopAckOutcome::EndedBefore | PopAckOutcome::NotHeld => expired_handle(),
             });
         };
 
-        for run in handles.chunk_by(|a, b| a.lite_topic == b.lite_topic) {
-            let messages: Vec<PoppedMessageId> = run.iter().map(Into::into).collect();
-            let lite_topic = run[0].lite_topic.as_deref();
+        // `acknowledge_all` takes the messages of only one lite topic, so split the handles
+        // wherever the lite topic changes.
+        for topic_handles in handles.chunk_by(|a, b| a.lite_topic == b.lite_topic) {
+            let messages: Vec<PoppedMessageId> = topic_handles.iter().map(Into::into).collect();
+            let lite_topic = topic_handles[0].lite_topic.as_deref();
             leases::acknowledge_all(
                 broker,
                 subject,
@@ -420,10 +453,11 @@ impl GrpcGateway {
         }
 
         self.store_leases(&mut encoder).await?;
-        Ok(outcomes)
+        Ok(statuses)
     }
 
-    /// Forwards an acknowledgement for each handle over `link`, and returns their statuses.
+    /// Forwards one acknowledgement for each handle to the master over `link`. Returns one status
+    /// for each handle, in the same order.
     async fn acknowledge_at_master(
         &self,
         link: &Arc<MasterLink>,
@@ -444,27 +478,33 @@ impl GrpcGateway {
             response.map_or_else(Status::from, |_| Status::ok())
         };
 
-        let mut outcomes = Vec::with_capacity(handles.len());
+        // Send the requests in chunks, which limits how many of them are in flight at once.
+        let mut statuses = Vec::with_capacity(handles.len());
         for chunk in handles.chunks(MAX_FORWARDED_ACKS) {
             let mut calls = Vec::new();
             for handle in chunk {
                 calls.push(acknowledge(handle));
             }
-            outcomes.extend(futures::future::join_all(calls).await);
+            statuses.extend(futures::future::join_all(calls).await);
         }
-        outcomes
+        statuses
     }
 
-    /// Changes how long a received message stays invisible, here or at the master that has leased
-    /// it. The response has the message's new receipt handle.
+    /// Changes how long a received message stays invisible. If another broker has leased the
+    /// message, the call is forwarded to that broker. The response has the message's new receipt
+    /// handle.
     pub(super) async fn change_invisible_time(
         &self,
         caller: &GrpcCaller,
         request: ChangeInvisibleDurationRequest,
     ) -> Result<ChangeInvisibleDurationResponse, Status> {
-        let code = request_code::CHANGE_MESSAGE_INVISIBLETIME;
         let session = self.session(caller)?;
-        let subject = self.authorize_consumer(caller, code, request.group, request.topic)?;
+        let subject = self.authorize_consumer(
+            caller,
+            request_code::CHANGE_MESSAGE_INVISIBLETIME,
+            request.group,
+            request.topic,
+        )?;
 
         let invisible_ms = request.invisible_duration.unwrap_or_default().millis();
         if !(0..=*INVISIBLE_MS.end()).contains(&invisible_ms) {
@@ -500,13 +540,18 @@ impl GrpcGateway {
         };
 
         // A push consumer makes this call only after it has failed to consume the message, so trace
-        // a failure. A simple consumer may just want more time, so its call is not traced.
+        // the call as a failed consumption. A simple consumer may just want more time, so its call
+        // is not traced.
         if let Some(tracer) = self.tracer(caller)
             && !session.is_simple_consumer()
         {
-            let id = &request.message_id;
-            let handle = &request.receipt_handle;
-            tracer.consumed(&subject.group, id, handle, false);
+            let is_success = false;
+            tracer.consumed(
+                &subject.group,
+                &request.message_id,
+                &request.receipt_handle,
+                is_success,
+            );
         }
 
         let new_handle = ReceiptHandle {
@@ -579,8 +624,8 @@ impl GrpcGateway {
     }
 
     /// Copies a message to the dead-letter topic and then acknowledges it. If the broker stops
-    /// between the two steps, the message is in both topics. Only the master that has leased the
-    /// message serves this call.
+    /// between the two steps, the message is in the dead-letter topic and also remains
+    /// unacknowledged. Only the master that has leased the message serves this call.
     pub(super) async fn move_to_dlq(
         &self,
         caller: &GrpcCaller,
@@ -603,7 +648,8 @@ impl GrpcGateway {
 
         let group = subject.group.clone();
         // Copy and acknowledge in one blocking task, which finishes even if the client stops
-        // waiting. The task returns `None` if the message is no longer leased under this handle.
+        // waiting. The task returns the durability to wait for, or `None` if the message is no
+        // longer leased under this handle.
         let move_task = run_blocking(&self.broker, move |broker| {
             let lite_topic = handle.lite_topic.as_deref();
             let message = (&handle).into();
@@ -623,23 +669,35 @@ impl GrpcGateway {
             send_back(broker, &send_back_request)?;
 
             let mut encoder = PopLeaseRecordEncoder::default();
+            let ignore_outcome = |_| {};
             leases::acknowledge_all(
                 broker,
                 &subject,
                 lite_topic,
                 &[message],
                 &mut encoder,
-                |_| {},
+                ignore_outcome,
             );
+
+            // Append the acknowledgement to the log, and have the store write the appended records.
             let durability = leases::store_for_response(broker, &mut encoder)?;
             broker.store.drive();
             Ok(Some(durability))
         });
 
         let durability = move_task.await?.ok_or_else(expired_handle)?;
-        durability.wait(&self.broker, 0, Instant::now()).await?;
+        let in_flight_bytes = 0;
+        durability
+            .wait(&self.broker, in_flight_bytes, Instant::now())
+            .await?;
         if let Some(tracer) = self.tracer(caller) {
-            tracer.consumed(&group, &request.message_id, &request.receipt_handle, false);
+            let is_success = false;
+            tracer.consumed(
+                &group,
+                &request.message_id,
+                &request.receipt_handle,
+                is_success,
+            );
         }
         Ok(ForwardMessageToDeadLetterQueueResponse::default())
     }

@@ -120,8 +120,8 @@ impl ReceiveMessageStream {
         Some(stream)
     }
 
-    /// Adds a cursor for each queue in the master's response. Returns `None` if the response is
-    /// malformed.
+    /// Adds a cursor for each queue in the master's response to a pop. Returns `Some(())` on
+    /// success, and `None` if the response is malformed.
     ///
     /// The header describes the queues in three lists, whose entries are separated by `;`:
     ///
@@ -132,7 +132,7 @@ impl ReceiveMessageStream {
     fn add_batches(&mut self, broker_name: &str, header: &PopMessageResponseHeader) -> Option<()> {
         let start_entries = header.start_offset_info.as_deref()?.split(';');
         let offset_entries = header.msg_offset_info.as_deref()?.split(';');
-        let order_counts: HashMap<&str, &str> = header
+        let reconsume_times_by_message: HashMap<&str, &str> = header
             .order_count_info
             .as_deref()
             .unwrap_or_default()
@@ -147,14 +147,17 @@ impl ReceiveMessageStream {
             let (queue_id, start_offset) = rest.split_once(' ')?;
             let (_, offsets) = offset_entry.rsplit_once(' ')?;
 
-            // The body has one record for each offset, in the same order.
+            // The response body (`self.records`) has one record for each offset, in the same order.
             let byte_start = byte_end;
             let mut reconsume_times = Vec::new();
             for offset in offsets.split(',') {
-                byte_end += stored_records.next()?.ok()?.size;
+                let record = stored_records.next()?.ok()?;
+                byte_end += record.size;
                 self.remaining_messages += 1;
-                let count = order_counts.get(&*format!("{topic_kind} qo{queue_id}%{offset}"));
-                reconsume_times.extend(count.and_then(|count| count.parse::<u16>().ok()));
+
+                let message_key = format!("{topic_kind} qo{queue_id}%{offset}");
+                let times = reconsume_times_by_message.get(message_key.as_str());
+                reconsume_times.extend(times.and_then(|times| times.parse::<u16>().ok()));
             }
 
             let receipt_handle_prefix = format!(
@@ -168,26 +171,30 @@ impl ReceiveMessageStream {
             });
         }
 
-        // Cursors are consumed from the end.
+        // The last cursor is delivered first, so reverse the cursors to keep the order of the
+        // queues.
         self.cursors.reverse();
         Some(())
     }
 
-    /// Adds a single cursor for all messages in the master's response to a pop from lite topics,
-    /// which is not divided into batches. Returns `None` if the response is malformed.
+    /// Adds one cursor for all messages in the master's response to a pop from lite topics. Unlike
+    /// other pop responses, this response is not divided by queue. Returns `Some(())` on success,
+    /// and `None` if the response is malformed.
     fn add_lite_messages(
         &mut self,
         broker_name: &str,
         header: &PopMessageResponseHeader,
     ) -> Option<()> {
-        // The list has one entry for each message, which ends with the message's reconsume times.
-        let counts = header.order_count_info.as_deref()?.split(';');
-        let reconsume_counts: Vec<u16> = counts
+        // `order_count_info` has one entry for each message. The last word of an entry says how
+        // many times the message was delivered before.
+        let entries = header.order_count_info.as_deref()?.split(';');
+        let reconsume_times: Vec<u16> = entries
             .map(|entry| entry.rsplit(' ').next()?.parse().ok())
             .collect::<Option<_>>()?;
 
-        // All messages share the prefix of this handle. Each one's offset and lite topic are
-        // appended when it is delivered.
+        // Only the prefix of this handle is used, which is the same for all messages. The offset
+        // and the lite topic are placeholders here. A message's real values are appended to the
+        // prefix when the message is delivered.
         let handle = ReceiptHandle {
             batch: PopBatchId {
                 start_offset: 0,
@@ -201,11 +208,11 @@ impl ReceiveMessageStream {
             lite_topic: None,
         };
 
-        self.remaining_messages = reconsume_counts.len();
+        self.remaining_messages = reconsume_times.len();
         self.cursors.push(QueueCursor {
             record_byte_range: 0..self.records.len(),
             receipt_handle_prefix: handle.batch_prefix(),
-            reconsume_times: reconsume_counts.into_iter(),
+            reconsume_times: reconsume_times.into_iter(),
         });
         Some(())
     }
@@ -287,12 +294,14 @@ fn popped_position<'a>(
 impl Iterator for ReceiveMessageStream {
     type Item = GrpcResponseChunk;
 
-    /// Encodes responses until the chunk is full. The first chunk begins with the status, and the
-    /// last one ends with the time of the delivery. Once no cursor is left, the stream has ended.
+    /// Returns the next chunk of encoded responses, or `None` once no cursor is left. The first
+    /// chunk begins with the status, and the last chunk ends with the time of the delivery.
     fn next(&mut self) -> Option<GrpcResponseChunk> {
+        // Estimate the size of the remaining responses. One response follows the last message.
         let remaining_bytes = self.records.len() - self.cursors.last()?.record_byte_range.start;
+        let remaining_responses = self.remaining_messages + 1;
         let mut chunk = GrpcResponseChunk::for_remaining(
-            remaining_bytes + (self.remaining_messages + 1) * BYTES_ADDED_TO_RECORD,
+            remaining_bytes + remaining_responses * BYTES_ADDED_TO_RECORD,
         );
         if !self.has_sent_status {
             self.has_sent_status = true;
@@ -303,7 +312,8 @@ impl Iterator for ReceiveMessageStream {
         }
 
         while let Some(cursor) = self.cursors.last_mut() {
-            // Parsing fails when the cursor's range is empty. Then continue with the next queue.
+            // Parsing fails when the cursor has no records left. In that case, continue with the
+            // next cursor.
             let Ok(record) =
                 MessageRecordView::parse(&self.records[cursor.record_byte_range.clone()])
             else {
@@ -368,11 +378,11 @@ pub(super) fn transaction_check_command(
     };
     namespace::strip(namespace, &mut message.topic);
 
-    let system = MessageConverter::default().fill(&mut message, &record, stored);
+    let system_properties = MessageConverter::default().fill(&mut message, &record, stored);
     let transaction = TransactionId {
         phy_offset: record.physical_offset,
         queue_offset: record.queue_offset,
-        message_id: system.message_id.as_str().into(),
+        message_id: system_properties.message_id.as_str().into(),
     };
     let transaction_id = transaction.to_string();
     if let Some(client_namespace) = namespace {
@@ -417,16 +427,16 @@ struct StoredSystemProperties<'a> {
 }
 
 impl<'a> StoredSystemProperties<'a> {
-    /// Splits the encoded properties: returns the system properties, and replaces the user
-    /// properties of `message` with the others, except for reserved ones.
+    /// Splits the encoded properties in `text` into system properties and user properties. The
+    /// system properties are returned. The user properties replace those of `message`. Other
+    /// properties with a reserved name are dropped.
     #[inline]
     fn extract(text: &'a str, message: &mut Message) -> Self {
         let mut system = Self::default();
         message.user_properties.clear();
 
         for (name, value) in text_properties(text) {
-            // Find the field for a system property. The list of light queues is dropped if it names
-            // a lite topic's queue, which is internal.
+            // Find the field of `system` that stores this property.
             let field = match name {
                 property::TAGS => &mut system.tag,
                 property::KEYS => &mut system.keys,
@@ -441,6 +451,8 @@ impl<'a> StoredSystemProperties<'a> {
                 PRIORITY => &mut system.priority,
                 property::TRAN_MSG => &mut system.transaction_prepared,
                 lite::LITE_TOPIC_PROPERTY => &mut system.lite_topic,
+                // This property lists the message's light queues. The queue of a lite topic is
+                // internal, so clients must not see it.
                 lite::QUEUES_PROPERTY if value.starts_with(lite::QUEUE_PREFIX) => continue,
                 _ => {
                     if !RESERVED.contains(&name) {
@@ -474,19 +486,20 @@ impl MessageConverter {
     /// Sets all fields of `message` that come from the record, except the topic. Returns the
     /// message's system properties, so that the caller can add to them.
     ///
-    /// `record` must point into `stored`. Every call must pass the same `message`, because hosts
-    /// that have not changed are not written again.
+    /// `record` must point into `stored`. Every call on this converter must pass the same
+    /// `message`, because the born host and the store host are written only if they differ from
+    /// those of the previous call.
     fn fill<'m>(
         &mut self,
         message: &'m mut Message,
         record: &MessageRecordView<'_>,
         stored: &Bytes,
     ) -> &'m mut SystemProperties {
-        let text = match std::str::from_utf8(record.properties) {
-            Ok(text) => text.into(),
+        let properties_text = match std::str::from_utf8(record.properties) {
+            Ok(properties_text) => properties_text.into(),
             Err(_) => String::from_utf8_lossy(record.properties),
         };
-        let parsed = StoredSystemProperties::extract(&text, message);
+        let stored_properties = StoredSystemProperties::extract(&properties_text, message);
 
         let system = message.system_properties.get_or_insert_default();
         (message.body, system.body_encoding) =
@@ -495,33 +508,40 @@ impl MessageConverter {
             .write(system.body_digest.get_or_insert_default(), &message.body);
 
         // The message type is not stored, so derive it from the properties.
-        let delivery_ms = parsed.delivery_ms(record.born_timestamp);
+        let delivery_ms = stored_properties.delivery_ms(record.born_timestamp);
         system.delivery_timestamp = delivery_ms.map(Timestamp::of_millis);
-        system.priority = parsed.priority.and_then(|priority| priority.parse().ok());
-        let is_delayed =
-            delivery_ms.is_some() || parsed.delay_level.is_some_and(|level| level != "0");
-        system.message_type = match parsed.transaction_prepared {
+        system.priority = stored_properties
+            .priority
+            .and_then(|priority| priority.parse().ok());
+        let is_delayed = delivery_ms.is_some()
+            || stored_properties
+                .delay_level
+                .is_some_and(|level| level != "0");
+        system.message_type = match stored_properties.transaction_prepared {
             Some("true") => message_type::TRANSACTION,
             _ if is_delayed => message_type::DELAY,
-            _ if parsed.message_group.is_some() => message_type::FIFO,
+            _ if stored_properties.message_group.is_some() => message_type::FIFO,
             _ if system.priority.is_some() => message_type::PRIORITY,
-            _ if parsed.lite_topic.is_some() => message_type::LITE,
+            _ if stored_properties.lite_topic.is_some() => message_type::LITE,
             _ => message_type::NORMAL,
         };
 
-        set_optional(&mut system.tag, parsed.tag);
-        set_optional(&mut system.message_group, parsed.message_group);
-        set_optional(&mut system.lite_topic, parsed.lite_topic);
-        set_optional(&mut system.trace_context, parsed.trace_context);
+        set_optional(&mut system.tag, stored_properties.tag);
+        set_optional(&mut system.message_group, stored_properties.message_group);
+        set_optional(&mut system.lite_topic, stored_properties.lite_topic);
+        set_optional(&mut system.trace_context, stored_properties.trace_context);
         system.keys.clear();
-        let keys = parsed.keys.unwrap_or_default().split_whitespace();
+        let keys = stored_properties
+            .keys
+            .unwrap_or_default()
+            .split_whitespace();
         system.keys.extend(keys.map(str::to_owned));
-        match parsed.message_id {
+        match stored_properties.message_id {
             Some(id) => id.clone_into(&mut system.message_id),
             None => system.message_id = record.message_id().to_string(),
         }
 
-        self.fill_hosts(system, record, parsed.born_host);
+        self.fill_hosts(system, record, stored_properties.born_host);
         system.born_timestamp = Some(Timestamp::of_millis(record.born_timestamp));
         system.store_timestamp = Some(Timestamp::of_millis(record.store_timestamp));
         system.queue_id = record.queue_id;

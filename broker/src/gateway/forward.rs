@@ -101,14 +101,15 @@ impl GrpcGateway {
     /// returns, so that the messages of a call keep their order. The returned future yields the
     /// master's result.
     ///
-    /// `queues` has the queue counts of an ordered topic in all broker groups. If it is given, it
-    /// decides the message's queue.
+    /// For an ordered topic that is spread over broker groups, `queue_counts` has the number of
+    /// queues in each broker group. These counts then decide the queue of a message with an order
+    /// key.
     pub(super) fn send_to_master(
         &self,
         link: &Arc<MasterLink>,
         session: &Arc<GrpcSession>,
         principal: &Principal,
-        queues: Option<&OrderTopicQueueCounts>,
+        queue_counts: Option<&OrderTopicQueueCounts>,
         mut message: Message,
     ) -> Result<impl Future<Output = Result<SendResultEntry, Status>> + Send + use<>, Status> {
         let broker = &self.broker;
@@ -118,10 +119,11 @@ impl GrpcGateway {
         let topic = topic.ok_or_else(|| super::topic_not_found(&topic_name))?;
 
         let config = broker.node.config();
-        let queue_id = owner::queue_id(queues, &message);
+        let order_queue_id = owner::queue_id(queue_counts, &message);
         let checked = check_message(broker, &config, &topic, message, &mut properties)?;
 
-        // Register the client as a producer of a new topic, so that it can get transaction checks.
+        // When the client first sends to this topic, register the client as a producer of the
+        // topic, so that it can get transaction checks.
         if session.add_publication(principal, &topic_name) {
             session.register(principal)?;
         }
@@ -129,7 +131,7 @@ impl GrpcGateway {
         let header = SendMessageRequestHeader {
             producer_group: topic_name.clone(),
             topic: topic_name,
-            queue_id: queue_id.unwrap_or_else(|| checked.queue_id(&topic)),
+            queue_id: order_queue_id.unwrap_or_else(|| checked.queue_id(&topic)),
             sys_flag: checked.sys_flag(),
             born_timestamp: checked.born_timestamp,
             properties: Some(String::from_utf8_lossy(&properties).into_owned()),

@@ -70,8 +70,9 @@ impl GrpcGateway {
         request: SyncLiteSubscriptionRequest,
     ) -> Result<SyncLiteSubscriptionResponse, Status> {
         let session = self.session(caller)?;
-        let code = request_code::LITE_SUBSCRIPTION_CTL;
-        let subject = self.authorize_consumer(caller, code, request.group, request.topic)?;
+        let acl_request_code = request_code::LITE_SUBSCRIPTION_CTL;
+        let authorized =
+            self.authorize_consumer(caller, acl_request_code, request.group, request.topic)?;
 
         let action = action_of(request.action)?;
         if action == LiteSubscriptionAction::PartialAdd {
@@ -84,14 +85,14 @@ impl GrpcGateway {
         let change = LiteSubscriptionChange {
             action,
             client_id: caller.call.client_id().to_owned(),
-            group: subject.group.to_string(),
-            topic: subject.topic.to_string(),
+            group: authorized.group.to_string(),
+            topic: authorized.topic.to_string(),
             lite_topic_set: request.lite_topic_set.into_iter().collect(),
             offset_option: request.offset_option.and_then(offset_option_of),
         };
 
-        // Apply the changes of one client one at a time, so that all broker groups get them in the
-        // same order.
+        // Apply the changes of one client one at a time, so that all broker groups receive the
+        // changes in the same order.
         let _order_guard = session.lite_subscription_lock.lock().await;
         self.change_lite_subscriptions_everywhere(caller, &session, change)
             .await?;

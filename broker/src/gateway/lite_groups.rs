@@ -55,13 +55,15 @@ impl GrpcGateway {
             .collect()
     }
 
-    /// Applies an authorized subscription change in all broker groups. All are needed because a
-    /// lite topic can have unread messages in a group that owned it earlier.
+    /// Applies an authorized subscription change in all broker groups. Every group needs the
+    /// change, because a group that owned a lite topic earlier may still have unread messages of
+    /// that topic.
     ///
-    /// The change goes first to the groups that must confirm it, then to this group, and then to
-    /// the remaining ones, whose failures are ignored. A new subscription must be confirmed by the
-    /// group that owns its lite topic. That group is asked first, so that a subscription that it
-    /// rejects evicts no client in the other groups.
+    /// The change goes first to the required groups, which must accept it. It then goes to this
+    /// broker's group, and finally to the optional groups, whose failures are ignored.
+    ///
+    /// For a new subscription, the required group is the owner of the lite topic. Asking the owner
+    /// first ensures that a rejected subscription evicts no client in the other groups.
     pub(super) async fn change_lite_subscriptions_everywhere(
         &self,
         caller: &GrpcCaller,
@@ -71,25 +73,30 @@ impl GrpcGateway {
         let parent = self.broker.metadata.topics.get(&change.topic);
         let has_parent = parent.is_some();
 
-        // A client that subscribes at every broker itself needs the change only in this group.
+        // Some clients send the change to every broker themselves. For such a client, apply the
+        // change only in this group.
         if has_parent && subscribes_everywhere(&caller.call) {
             return self
                 .change_lite_subscriptions(caller, session, change)
                 .await;
         }
 
-        // Find the other groups that must confirm the change.
+        // Find the other groups that must accept the change.
         let required_groups: BTreeSet<String> = match parent {
             // This group does not have the parent topic, which can happen because the client's
-            // endpoint may lead to any broker. All groups that have the topic must confirm.
+            // endpoint may lead to any broker. All groups that have the topic are required.
             None => self.other_groups(&change.topic).await,
-            // New subscriptions need the owners of their lite topics.
+            // For new subscriptions, the owners of their lite topics are required.
             Some(parent) if change.action == LiteSubscriptionAction::PartialAdd => {
+                // The owners are known once the queue counts of all groups have been fetched.
                 let parent = self.after_first_round(parent).await?;
                 change
                     .lite_topic_set
                     .iter()
-                    .filter_map(|name| Some(parent.order_queues()?.owner(name)?.0.to_owned()))
+                    .filter_map(|lite_topic| {
+                        let (owner, _queue_id) = parent.order_queues()?.owner(lite_topic)?;
+                        Some(owner.to_owned())
+                    })
                     .filter(|owner| owner != self.broker.node.name())
                     .collect()
             }
@@ -125,7 +132,7 @@ impl GrpcGateway {
                 .await?;
         }
 
-        // The remaining groups are updated on a best-effort basis.
+        // The optional groups are updated on a best-effort basis.
         let try_apply_in = |group: String| async move {
             let outcome = timeout(OPTIONAL_WAIT, apply_in(group.clone())).await;
             if let Ok(Err(RequestError { remark, .. })) = outcome {
@@ -165,8 +172,8 @@ impl GrpcGateway {
         }
     }
 
-    /// Asks this broker group and the others in turn, without long polling, until one of them has
-    /// messages or the call's poll time is over.
+    /// Asks this broker's group and the other broker groups for messages, one after the other.
+    /// Repeats that until a group has messages or the call's long-polling time is over.
     async fn receive_in_turn(
         &self,
         caller: &GrpcCaller,
@@ -186,8 +193,8 @@ impl GrpcGateway {
             return self.receive_at(caller, request, None).await;
         }
 
-        // `None` stands for this broker group. Each call of a session starts one group further, so
-        // that a busy group cannot starve the others.
+        // In `groups`, `None` stands for this broker's group. Each call of a session rotates the
+        // list by one more position, so that a busy group cannot starve the others.
         let mut groups: Vec<Option<&str>> = vec![None];
         groups.extend(other_groups.iter().map(|name| Some(name.as_str())));
         let first_index = session
@@ -208,8 +215,8 @@ impl GrpcGateway {
                         .unwrap_or_else(|_| Err(no_message())),
                 };
 
-                // If this group is empty or unavailable, try the next one. Any other result ends
-                // the call.
+                // If the group just asked has no messages or is unavailable, try the next group.
+                // Any other result ends the call.
                 let should_try_next = received.as_ref().is_err_and(|status| {
                     matches!(
                         status.code,

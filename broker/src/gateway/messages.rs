@@ -146,8 +146,8 @@ impl ValidatedGrpcMessage {
     }
 }
 
-/// Validates a message, with the checks in the same order as upstream. Encodes the message's user
-/// and system properties into `properties`, replacing its content.
+/// Validates a gRPC message, running the checks in the same order as upstream. Clears the buffer
+/// `properties`, and encodes the message's user and system properties into it.
 pub(super) fn validate_message(
     topic: &str,
     message: Message,
@@ -159,10 +159,10 @@ pub(super) fn validate_message(
     drop_empty_fields(&mut system);
 
     let body = decode_body(message.body, system.body_encoding, max_body_bytes)?;
-    if user_properties
+    let has_reserved_name = user_properties
         .keys()
-        .any(|name| RESERVED.contains(&&**name))
-    {
+        .any(|name| RESERVED.contains(&name.as_str()));
+    if has_reserved_name {
         drop_reserved(&mut user_properties, &mut system)?;
     }
     check_user_properties(&user_properties, &system)?;
@@ -265,14 +265,16 @@ fn check_user_properties(
     Ok(())
 }
 
-/// Checks the tag, the keys, the message group, the id and the priority.
+/// Validates the system properties of a gRPC message: its tag, keys, message group, id and
+/// priority.
 #[inline]
 fn check_system_properties(system: &SystemProperties) -> Result<(), Status> {
     let refuse = |code, text: &str| Err(Status::new(code, text));
-    let is_illegal = |text: &str| text.trim().is_empty() || has_control_char(text);
+    let is_blank_or_has_control_char =
+        |text: &str| text.trim().is_empty() || has_control_char(text);
 
     if let Some(tag) = &system.tag
-        && (is_illegal(tag) || tag.contains('|'))
+        && (is_blank_or_has_control_char(tag) || tag.contains('|'))
     {
         return refuse(
             code::ILLEGAL_MESSAGE_TAG,
@@ -280,7 +282,11 @@ fn check_system_properties(system: &SystemProperties) -> Result<(), Status> {
         );
     }
 
-    if system.keys.iter().any(|key| is_illegal(key)) {
+    if system
+        .keys
+        .iter()
+        .any(|key| is_blank_or_has_control_char(key))
+    {
         return refuse(
             code::ILLEGAL_MESSAGE_KEY,
             "a key may not be blank, and may not contain control characters",
@@ -288,7 +294,7 @@ fn check_system_properties(system: &SystemProperties) -> Result<(), Status> {
     }
 
     if let Some(group) = &system.message_group
-        && (group.len() >= MAX_GROUP_BYTES || is_illegal(group))
+        && (group.len() >= MAX_GROUP_BYTES || is_blank_or_has_control_char(group))
     {
         return refuse(
             code::ILLEGAL_MESSAGE_GROUP,
@@ -299,7 +305,7 @@ fn check_system_properties(system: &SystemProperties) -> Result<(), Status> {
         );
     }
 
-    if is_illegal(&system.message_id) {
+    if is_blank_or_has_control_char(&system.message_id) {
         return refuse(code::ILLEGAL_MESSAGE_ID, "the message has no id");
     }
     if system.priority.is_some_and(|priority| priority < 0) {
@@ -327,8 +333,10 @@ fn message_type_of(system: &SystemProperties) -> i32 {
     }
 }
 
-/// Encodes the system properties under their remoting names. `kind` is the [`message_type`]. A gRPC
-/// producer has no group, so `topic` serves as the producer group.
+/// Appends the system properties of a gRPC message to `properties`, under the names that the
+/// remoting protocol uses. `kind` is one of the [`message_type`] constants.
+///
+/// A gRPC producer has no group, so `topic` serves as the producer group.
 #[inline]
 fn push_system_properties(
     properties: &mut Vec<u8>,
@@ -361,7 +369,8 @@ fn push_system_properties(
         push_property(properties, name, value.unwrap_or_default().as_bytes());
     }
 
-    // Numeric properties. The recovery duration of a transaction is remoting's check immunity time.
+    // Numeric properties. What gRPC calls the recovery duration of an orphaned transaction is the
+    // check immunity time in the remoting protocol.
     let immunity_seconds = match &system.orphaned_transaction_recovery_duration {
         Some(immunity) if is_half_message && immunity.seconds > 0 => Some(immunity.seconds),
         _ => None,

@@ -182,8 +182,9 @@ pub(crate) async fn serve(
         event_loop: gateway.broker.event_loop.clone(),
     };
 
-    // A new connection may begin with a PROXY protocol header that names the client, followed by a
-    // TLS handshake. If either fails, the connection is dropped.
+    // A new connection may begin with a PROXY protocol header, which has the client's address. A
+    // TLS handshake may follow. If the header is invalid or the handshake fails, the connection is
+    // dropped.
     let tls = Arc::clone(&gateway.broker.node.tls);
     let proxies = gateway.broker.node.settings.trusted_proxies.clone();
     let accept = move |mut stream, peer| {
@@ -202,21 +203,22 @@ pub(crate) async fn serve(
             gateway.tick();
         }
 
-        // On shutdown, write the holders of all new leases to the log, so that the next master goes
-        // on renewing these leases.
+        // The gateway is shutting down. For each lease whose holder is not in the log yet, record
+        // which client holds it, so that the next master goes on renewing the lease.
+        let max_batches = usize::MAX;
         for session in gateway.sessions.read().all_sessions() {
-            session.record_holder(usize::MAX);
+            session.record_holder(max_batches);
             session.close();
         }
     };
 
-    let tracing = async {
+    let writing_traces = async {
         if let Some(tracer) = &gateway.tracer {
             tracer.run(&gateway.group_commit, &stop).await;
         }
     };
 
-    tokio::join!(serving, ticking, tracing);
+    tokio::join!(serving, ticking, writing_traces);
 }
 
 /// A response that reports the outcome of the call in its `status` field.
@@ -316,7 +318,8 @@ impl GrpcGateway {
         Ok(session)
     }
 
-    /// Opens a session for the caller. Fails if the broker, or the caller's user, has too many.
+    /// Opens a session for the caller. Fails if the caller's client id or access key is too long,
+    /// or if the broker or the caller's user has too many sessions.
     #[cold]
     fn open_session(
         &self,
@@ -342,13 +345,13 @@ impl GrpcGateway {
         }
 
         // One user must not use up the sessions that other users need.
-        let user_sessions = sessions
+        let user_session_count = sessions
             .by_user
             .get(call.access_key())
             .map_or(0, HashMap::len);
-        let other_sessions = sessions.len - user_sessions;
+        let other_session_count = sessions.len - user_session_count;
         if principal.user().is_some()
-            && user_sessions >= user_share(self.max_sessions, other_sessions)
+            && user_session_count >= user_share(self.max_sessions, other_session_count)
         {
             let text = "this user has its share of the broker's clients (maxConnections), and the rest is kept for others";
             return Err(Status::new(code::TOO_MANY_REQUESTS, text));
@@ -363,10 +366,11 @@ impl GrpcGateway {
         let replaced = sessions.insert(call, Arc::clone(&session));
         drop(sessions);
 
-        // The caller's previous session is closed, but may still have leases. It is no longer in
-        // the table, so no tick will shorten them: do that now.
-        if let Some(closed) = replaced {
-            closed.renew();
+        // The new session may have replaced a closed session of the same client, which may still
+        // hold leases. The periodic tick no longer sees that session, so shorten its leases now. On
+        // a closed session, `renew` does exactly that.
+        if let Some(closed_session) = replaced {
+            closed_session.renew();
         }
         Ok(session)
     }
@@ -423,8 +427,10 @@ impl GrpcGateway {
     }
 
     /// Registers a client with the settings that it has reported, and returns the settings that the
-    /// broker has chosen. The reply does not echo the client's lists of topics, because it may stay
-    /// in memory until the client reads it.
+    /// broker has chosen.
+    ///
+    /// The reply stays in memory until the client reads it. To keep the reply small, the client's
+    /// lists of topics are not echoed.
     async fn negotiate_settings(
         &self,
         session: &Arc<GrpcSession>,
@@ -436,13 +442,14 @@ impl GrpcGateway {
             session.set_namespace(namespace);
         }
 
-        // Only a producer reports `publishing`, and only a consumer `subscription`.
         let mut reply = Settings {
             client_type: reported.client_type,
             request_timeout: reported.request_timeout,
             metric: Some(Metric::default()),
             ..Settings::default()
         };
+
+        // Only a producer reports `publishing`, and only a consumer reports `subscription`.
         if let Some(Publishing { topics, .. }) = reported.publishing {
             self.register_producer(session, &caller.principal, topics, &mut reply)
                 .await?;
@@ -485,8 +492,8 @@ impl GrpcGateway {
         Ok(())
     }
 
-    /// Registers a consumer with its subscriptions, and adds the settings for its group to `reply`,
-    /// which must already have the client type.
+    /// Registers a consumer with its subscriptions, and adds the settings of its consumer group to
+    /// `reply`. The caller must already have set `reply.client_type`.
     async fn register_consumer(
         &self,
         session: &Arc<GrpcSession>,
@@ -500,9 +507,9 @@ impl GrpcGateway {
         let membership = principal.authorize(ConsumerGroupAclRequest(group.clone()))?;
 
         // Authorize all topics before any of them is registered.
-        let entries = &reported.subscriptions;
+        let reported_subscriptions = &reported.subscriptions;
         let mut authorizations = Vec::new();
-        for entry in entries {
+        for entry in reported_subscriptions {
             let group = Some(Resource::named(&group));
             let topic = entry.topic.clone();
             authorizations.push(self.authorize_consumer(
@@ -513,25 +520,26 @@ impl GrpcGateway {
             )?);
         }
 
-        let mut subscriptions = Vec::new();
-        for (authorization, entry) in authorizations.iter().zip(entries) {
-            subscriptions.push((authorization, filter_of(entry.expression.as_ref())));
+        let mut topic_filters = Vec::new();
+        for (authorization, entry) in authorizations.iter().zip(reported_subscriptions) {
+            topic_filters.push((authorization, filter_of(entry.expression.as_ref())));
         }
         let client_type = reply.client_type.unwrap_or_default();
-        session.join_group(&membership, client_type, &subscriptions)?;
+        session.join_group(&membership, client_type, &topic_filters)?;
         session.heartbeat(principal).await?;
 
         // Tell the consumer how to consume in this group.
-        let subscription = reply.subscription.insert(Subscription::default());
-        subscription.group = Some(Resource::named(&group));
-        namespace::strip(client_namespace, &mut subscription.group);
+        let group_settings = reply.subscription.insert(Subscription::default());
+        group_settings.group = Some(Resource::named(&group));
+        namespace::strip(client_namespace, &mut group_settings.group);
         if session.is_lite_consumer() {
-            subscription.lite_subscription_quota = Some(self.lite_quota(&group));
-            subscription.max_lite_topic_size = Some(self.broker.node.config().max_lite_topic_size);
+            group_settings.lite_subscription_quota = Some(self.lite_quota(&group));
+            group_settings.max_lite_topic_size =
+                Some(self.broker.node.config().max_lite_topic_size);
         }
-        subscription.fifo = Some(self.is_ordered(&group));
-        subscription.receive_batch_size = i32::try_from(MAX_BATCH).ok();
-        subscription.long_polling_timeout = Some(MAX_POLL.into());
+        group_settings.fifo = Some(self.is_ordered(&group));
+        group_settings.receive_batch_size = i32::try_from(MAX_BATCH).ok();
+        group_settings.long_polling_timeout = Some(MAX_POLL.into());
         reply.backoff_policy = Some(self.consumer_backoff(&group, &caller.call));
         Ok(())
     }
@@ -611,6 +619,7 @@ impl grpc::MessagingService for GrpcGateway {
         })
     }
 
+    /// Tells a client which queues a topic has, and at which endpoints it can reach them.
     async fn query_route(
         &self,
         caller: GrpcCaller,
@@ -619,9 +628,9 @@ impl grpc::MessagingService for GrpcGateway {
         let routing = async {
             let namespace = self.qualify(&caller, &mut request)?;
 
-            // The Java client tries the addresses of a queue in order, so it can be given those of
+            // The Java client tries the addresses of a queue in order. So it gets the addresses of
             // all members of a broker group, with the master first. Other clients rotate through
-            // the addresses or use only one, so they get only the master's.
+            // the addresses or use only one, so they get only the master's address.
             let lists_members = caller.call.language() == "JAVA";
             let topic = self.user_topic(request.topic)?;
             let mut message_queues = route::queues(
@@ -633,13 +642,15 @@ impl grpc::MessagingService for GrpcGateway {
             )
             .await?;
 
-            // A simple consumer polls one queue after the other, and would wait at every queue of
-            // an empty broker. So instead of single queues, it gets one entry for each broker.
+            // A simple consumer long-polls one queue after the other, so it would wait at every
+            // queue of a broker that has no messages. To avoid that, it gets one entry for each
+            // broker.
             if caller
                 .session
                 .is_some_and(|session| session.is_simple_consumer())
             {
-                message_queues = route::assigned(message_queues, false);
+                let lists_single_queues = false;
+                message_queues = route::assigned(message_queues, lists_single_queues);
             }
 
             for queue in &mut message_queues {
@@ -653,6 +664,7 @@ impl grpc::MessagingService for GrpcGateway {
         answer(routing.await)
     }
 
+    /// Tells a push consumer from which queues of a topic it should pop.
     async fn query_assignment(
         &self,
         caller: GrpcCaller,
@@ -663,8 +675,9 @@ impl grpc::MessagingService for GrpcGateway {
             let group = group_of(request.group)?;
             let topic = self.user_topic(request.topic)?;
 
-            // List only masters, because no other member renews leases. After a failover, push
-            // consumers soon learn the new master: they repeat this call every 5 s.
+            // List only the master of each broker group, because only a master renews leases. Push
+            // consumers repeat this call every 5 s, so they soon learn the new master after a
+            // failover.
             let lists_members = false;
             let queues = route::queues(
                 &self.broker,
@@ -675,8 +688,9 @@ impl grpc::MessagingService for GrpcGateway {
             )
             .await?;
 
-            // An ordered group consumes each queue separately, unless it is bound to the lite
-            // topics of this topic. All other groups pop from any queue of a broker.
+            // An ordered consumer group gets one entry for each queue, unless it consumes the lite
+            // topics of `topic`. Any other consumer group gets one entry for each broker, and pops
+            // from any queue of that broker.
             let assigns_single_queues =
                 self.is_ordered(&group) && !self.consumes_lite_topics(&group, &topic);
             let assigned = route::assigned(queues, assigns_single_queues);
@@ -734,19 +748,21 @@ impl grpc::MessagingService for GrpcGateway {
         answer(Ok(NotifyClientTerminationResponse::default()))
     }
 
+    /// Sends the messages of the request. The response has a status for the whole request and,
+    /// unless the whole request fails, one entry for each message.
     async fn send_message(
         &self,
         caller: GrpcCaller,
         mut request: SendMessageRequest,
     ) -> SendMessageResponse {
-        if let Err(refused) = self.qualify_send(&caller, &mut request) {
-            let status = Some(refused);
+        if let Err(refusal) = self.qualify_send(&caller, &mut request) {
+            let status = Some(refusal);
             let entries = Vec::new();
             return SendMessageResponse { status, entries };
         }
 
-        // Sending consumes the messages, so their trace records are prepared first.
-        let traced = self.tracer(&caller).map(|tracer| {
+        // `send` takes ownership of the messages, so prepare their trace records first.
+        let pending_trace = self.tracer(&caller).map(|tracer| {
             let records = tracer.sending(&request.messages);
             (tracer, records)
         });
@@ -759,7 +775,7 @@ impl grpc::MessagingService for GrpcGateway {
             Err(status) => (status, Vec::new()),
         };
 
-        if let Some((tracer, records)) = traced {
+        if let Some((tracer, records)) = pending_trace {
             tracer.sent(records, &entries);
         }
         let status = Some(status);
@@ -862,9 +878,9 @@ impl grpc::MessagingService for GrpcGateway {
         })
     }
 
-    /// Serves the client's long-lived telemetry stream. The client reports its settings on it. The
-    /// returned stream carries the broker's replies, merged with the commands that the broker sends
-    /// on its own, such as transaction checks.
+    /// Serves the client's long-lived telemetry stream, on which the client reports its settings.
+    /// The returned stream carries the broker's replies to these reports. It also carries the
+    /// commands that the broker sends unasked, such as transaction checks.
     async fn telemetry(
         self: Arc<Self>,
         caller: GrpcCaller,
@@ -873,7 +889,7 @@ impl grpc::MessagingService for GrpcGateway {
         let refuse = |status: Status| GrpcError::invalid_argument(status.message);
 
         // The call's headers stay in memory until the stream ends, so they are charged to the
-        // budget.
+        // broker's memory budget.
         let header_memory = self
             .broker
             .node
@@ -885,8 +901,9 @@ impl grpc::MessagingService for GrpcGateway {
         let session = self.session(&caller).map_err(refuse)?;
 
         let (command_sender, queued_commands) = mpsc::channel(MAX_QUEUED_COMMANDS);
-        // Without a buffer, the next report is read only after the client has taken the previous
-        // reply.
+
+        // The channel for replies has no buffer, so the next report is read only after the client
+        // has taken the previous reply.
         let (mut reply_sender, replies) = mpsc::channel(0);
         session.attach(command_sender.clone());
 
@@ -894,7 +911,8 @@ impl grpc::MessagingService for GrpcGateway {
         // refused.
         runtime::task::spawn(async move {
             while let Ok(Some(report)) = reports.next::<TelemetryCommand>().await {
-                // Only settings matter. The client's responses to other commands are ignored.
+                // The client also sends its responses to the broker's commands on this stream.
+                // Ignore them: only settings matter.
                 let Some(settings) = report.settings else {
                     continue;
                 };
@@ -904,12 +922,12 @@ impl grpc::MessagingService for GrpcGateway {
                     .await
                     .map_err(refuse);
                 let is_refused = negotiated.is_err();
-                let command = negotiated.map(|settings| TelemetryCommand {
+                let reply = negotiated.map(|settings| TelemetryCommand {
                     status: Some(Status::ok()),
                     settings: Some(settings),
                     ..TelemetryCommand::default()
                 });
-                if reply_sender.send(command).await.is_err() || is_refused {
+                if reply_sender.send(reply).await.is_err() || is_refused {
                     break;
                 }
             }

@@ -102,14 +102,15 @@ impl GrpcGateway {
         self.qualify_resources(caller, request.resources().collect())
     }
 
-    /// The slow path of [`Self::qualify`].
+    /// Prefixes the name of each resource with the client's namespace. Returns that namespace, or
+    /// `None` if the request is served without one. This is the slow path of [`Self::qualify`].
     #[cold]
     fn qualify_resources(
         &self,
         caller: &GrpcCaller,
         resources: Vec<(ResourceKind, &mut Resource)>,
     ) -> Result<Option<Namespace>, Status> {
-        let refuse = |error: NamespaceError| Status::new(code::BAD_REQUEST, error.to_string());
+        let bad_request = |error: NamespaceError| Status::new(code::BAD_REQUEST, error.to_string());
 
         // A client may name its namespace in each resource and in the headers of the call.
         let namespaces = || {
@@ -117,29 +118,36 @@ impl GrpcGateway {
                 .iter()
                 .map(|(_, resource)| &*resource.resource_namespace)
                 .chain([caller.call.namespace()])
-                .filter(|name| !name.is_empty())
+                .filter(|namespace_name| !namespace_name.is_empty())
         };
 
-        let Some(name) = namespaces().next() else {
+        let Some(namespace_name) = namespaces().next() else {
             return Ok(None);
         };
+
+        // A broker that does not separate namespaces only logs a warning about the namespace.
         if !self.separates_namespaces {
-            self.ignored_namespaces.record(name, caller.call.peer());
+            self.ignored_namespaces
+                .record(namespace_name, caller.call.peer());
             return Ok(None);
         }
 
-        if namespaces().any(|other| other != name) {
+        if namespaces().any(|other| other != namespace_name) {
             let text = "a call may name only one namespace";
             return Err(Status::new(code::BAD_REQUEST, text));
         }
-        let namespace = Namespace::new(name).map_err(refuse)?;
+        let namespace = Namespace::new(namespace_name).map_err(bad_request)?;
         if resources.len() > MAX_NAMES_PER_REQUEST {
-            return Err(refuse(NamespaceError::TooManyNames));
+            return Err(bad_request(NamespaceError::TooManyNames));
         }
 
         for (kind, resource) in resources {
             resource.name = match kind {
-                ResourceKind::Topic => namespace.qualify_topic(&resource.name, None),
+                ResourceKind::Topic => {
+                    // The group would only help to recognize a POP retry topic.
+                    let consumer_group = None;
+                    namespace.qualify_topic(&resource.name, consumer_group)
+                }
                 ResourceKind::Group => namespace.qualify_group(&resource.name),
             };
         }

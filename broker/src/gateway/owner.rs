@@ -66,8 +66,8 @@ impl GrpcGateway {
             .then(|| Arc::clone(topic))
     }
 
-    /// Sends each message to the broker group that owns it. Returns one entry for each message, in
-    /// the order of the request.
+    /// Sends each message to its owner, which is the broker group that holds the queue for the
+    /// message's order key. Returns one result entry for each message, in the order of the request.
     pub(super) async fn send_to_owners(
         &self,
         caller: &GrpcCaller,
@@ -75,37 +75,37 @@ impl GrpcGateway {
         topic: Arc<Topic>,
         messages: Vec<Message>,
     ) -> Result<Vec<SendResultEntry>, Status> {
-        let count = messages.len();
+        let message_count = messages.len();
 
-        // The owners follow from the queue counts of all broker groups, so wait until these are
-        // known.
-        let prepared = async {
+        // Authorize the send, and wait until the topic's queue counts have been fetched from all
+        // broker groups. The owners are computed from these counts.
+        let authorize_and_wait = async {
             caller
                 .principal
                 .authorize(PublishAclRequest(topic.name()))?;
             self.after_first_round(topic).await
         };
-        let topic = match prepared.await {
+        let topic = match authorize_and_wait.await {
             Ok(topic) => topic,
-            Err(status) => return Ok(vec![failed(status); count]),
+            Err(status) => return Ok(vec![failed(status); message_count]),
         };
 
-        let Some(queues) = topic.order_queues() else {
+        let Some(queue_counts) = topic.order_queues() else {
             let text = "not all broker groups have told their queues of this topic yet";
             return Ok(vec![
                 failed(Status::new(code::HA_NOT_AVAILABLE, text));
-                count
+                message_count
             ]);
         };
 
         // Partition the messages by owner, and remember their indexes in the request. A message
-        // without an order key stays in this group. The owner is `None` if no group has a writable
-        // queue.
+        // without an order key stays in this broker's own group. The owner is `None` if no group
+        // has a writable queue.
         let own_group = self.broker.node.name();
         let mut batches: BTreeMap<Option<&str>, (Vec<usize>, Vec<Message>)> = BTreeMap::new();
         for (index, message) in messages.into_iter().enumerate() {
             let owner = match order_key(&message) {
-                Some(key) => queues.owner(key).map(|(group, _)| group),
+                Some(key) => queue_counts.owner(key).map(|(group, _)| group),
                 None => Some(own_group),
             };
             let (indexes, batch) = batches.entry(owner).or_default();
@@ -113,18 +113,25 @@ impl GrpcGateway {
             batch.push(message);
         }
 
-        // Send one batch to each owner, and put its results at the remembered indexes.
-        let mut entries = vec![SendResultEntry::default(); count];
+        // Send one batch to each owner, and put the batch's results at the remembered indexes.
+        let mut entries = vec![SendResultEntry::default(); message_count];
         for (owner, (indexes, batch)) in batches {
             let result = match owner {
                 None => Err(Status::new(code::FORBIDDEN, "no queue can be written")),
                 Some(owner) if owner == own_group => {
-                    self.send_to_own_group(caller, session, Some(queues), batch)
+                    self.send_to_own_group(caller, session, Some(queue_counts), batch)
                         .await
                 }
                 Some(owner) => {
-                    self.send_to_other_group(caller, session, topic.name(), owner, queues, batch)
-                        .await
+                    self.send_to_other_group(
+                        caller,
+                        session,
+                        topic.name(),
+                        owner,
+                        queue_counts,
+                        batch,
+                    )
+                    .await
                 }
             };
 

@@ -194,8 +194,10 @@ impl GrpcGateway {
         stored.map_err(Status::from)
     }
 
-    /// Like [`Self::store`], but waits for the quota before it appends. A call that is cancelled
-    /// while it waits stores nothing.
+    /// Stores the messages like [`Self::store`], but first waits until the send quota admits them.
+    /// A call that is cancelled while it waits stores nothing.
+    ///
+    /// `throttle_queue` is the lock that keeps the client's sends to this topic in order.
     async fn send_throttled(
         &self,
         throttle_queue: &Arc<tokio::sync::Mutex<()>>,
@@ -204,8 +206,8 @@ impl GrpcGateway {
         queues: Option<&OrderTopicQueueCounts>,
         messages: Vec<Message>,
     ) -> Result<Vec<SendResultEntry>, Status> {
-        // Stop waiting well before the client's timeout: a call that is charged and then cancelled
-        // would waste the quota.
+        // Wait for at most two thirds of the client's timeout. If the client cancelled a call that
+        // the quota has already been charged for, that part of the quota would be wasted.
         let max_wait = caller.call.timeout().map(|timeout| timeout / 3 * 2);
         let deadline = Instant::now() + max_wait.unwrap_or(MAX_DELAY).min(MAX_DELAY);
         let refuse = || {
@@ -213,17 +215,18 @@ impl GrpcGateway {
             let topic_name = topic.map_or("", |topic| &*topic.name);
             refuse_waiting_send(&self.broker, Some(&caller.principal), topic_name)
         };
-        let reserve = || {
+        let reserve_memory = || {
             self.reserve_for_throttling(session, &messages)
                 .ok_or_else(refuse)
         };
 
-        // Wait for earlier sends to the topic. Memory is reserved only once the call has to wait.
+        // Wait for the client's earlier sends to the topic. Memory for the messages is reserved
+        // only if the call has to wait.
         let mut memory = None;
         let turn = if let Ok(turn) = Arc::clone(throttle_queue).try_lock_owned() {
             turn
         } else {
-            memory = Some(reserve()?);
+            memory = Some(reserve_memory()?);
             let turn =
                 tokio::time::timeout_at(deadline, Arc::clone(throttle_queue).lock_owned()).await;
             turn.map_err(|_| refuse())?
@@ -235,23 +238,23 @@ impl GrpcGateway {
             is_charged: false,
         };
 
-        // If the quota defers the call, `store` has charged it but appended nothing. Sleep for the
-        // delay, and then repeat the call as already charged.
+        // `Deferred` means that `store` has charged the quota but appended nothing. Sleep for the
+        // delay, and then call `store` again, without charging the quota a second time.
         loop {
-            let stored = self.store(
+            let store_result = self.store(
                 caller,
                 session,
                 queues,
                 messages.clone(),
                 Some(&mut throttle),
             );
-            let delay = match stored.await {
+            let delay = match store_result.await {
                 Err(GrpcSendError::Deferred(delay)) => delay,
-                stored => return stored.map_err(Status::from),
+                store_result => return store_result.map_err(Status::from),
             };
 
             if memory.is_none() {
-                memory = Some(reserve()?);
+                memory = Some(reserve_memory()?);
             }
             throttle.is_charged = true;
             tokio::time::sleep(delay).await;
@@ -280,37 +283,38 @@ impl GrpcGateway {
         Some((bytes_guard, memory))
     }
 
-    /// Appends the messages, or forwards them to the master, and waits until they are durable.
-    /// Returns one entry for each message.
+    /// Returns one response entry for each message.
     ///
-    /// `queues` has the queue counts by which the messages were routed to this broker group, if
-    /// any. `throttle` is set if the call may have to wait for a quota.
+    /// `order_queues` is set if the messages were routed to this broker group by their order key.
+    /// It has the queue counts that this routing used. `throttle` is set if the call may have to
+    /// wait for a quota.
     async fn store(
         &self,
         caller: &GrpcCaller,
         session: &Arc<GrpcSession>,
-        queues: Option<&OrderTopicQueueCounts>,
+        order_queues: Option<&OrderTopicQueueCounts>,
         messages: Vec<Message>,
         throttle: Option<&mut GrpcSendThrottle>,
     ) -> Result<Vec<SendResultEntry>, GrpcSendError> {
         let broker = &self.broker;
         let received_at = Instant::now();
 
-        // Find the master: `link` is `None` if it is this broker. Any other broker may have to wait
-        // for a master, and charges the messages to the memory budget for that time.
+        // Get the link to the master, which is `None` if this broker is the master. Any other
+        // broker may have to wait until there is a master, so it first reserves memory for the
+        // messages.
         let may_wait_for_master = !is_serving_master(broker);
         let _memory = may_wait_for_master
             .then(|| self.reserve_for_wait(&messages))
             .transpose()?;
         let link = self.master_link(session, ForwardPolicy::Always).await?;
 
-        // If the call has waited, its routing may be stale: the topic has got a queue layout since,
-        // or its queue counts have changed during the throttling. Fail the call, so that the
-        // client's retry is routed again.
+        // If the call has waited, the routing of its ordered messages may be stale. In that case
+        // fail the call, so that the client's retry is routed again.
         let is_throttled = throttle.is_some();
         let may_have_waited = may_wait_for_master || is_throttled;
         let is_layout_stale = |topic: Arc<Topic>| {
-            queues.is_none() || (is_throttled && topic.order_queues() != queues)
+            let was_routed_without_layout = order_queues.is_none();
+            was_routed_without_layout || (is_throttled && topic.order_queues() != order_queues)
         };
         if may_have_waited && self.placed_topic(&messages).is_some_and(is_layout_stale) {
             let text = "this broker has only just learned which groups have this topic";
@@ -318,23 +322,31 @@ impl GrpcGateway {
         }
 
         if let Some(link) = link {
-            // A forwarded call waits for no quota here, so the next send may have its turn.
+            // A forwarded call waits for no quota on this broker. Release the throttle's lock
+            // (`turn`), so that the client's next send can proceed.
             drop(throttle.map(|throttle| throttle.turn.take()));
-            let sending = self.send_all_to_master(&link, session, caller, queues, messages);
+            let sending = self.send_all_to_master(&link, session, caller, order_queues, messages);
             return Ok(Box::pin(sending).await);
         }
 
-        let first_mode = throttle.as_deref().map_or(
+        let first_throttle_mode = throttle.as_deref().map_or(
             SendThrottleMode::Deferred { waited_ms: 0 },
             GrpcSendThrottle::mode,
         );
         let mut batch = AppendedBatch::with_capacity(messages.len());
-        self.append_all(caller, session, queues, messages, first_mode, &mut batch)?;
-        // The order is now fixed in the log, so the next send may have its turn.
+        self.append_all(
+            caller,
+            session,
+            order_queues,
+            messages,
+            first_throttle_mode,
+            &mut batch,
+        )?;
+        // The messages now have their place in the log, so the client's next send can proceed.
         drop(throttle.map(|throttle| throttle.turn.take()));
 
-        // Write the log, and wait for each message to become durable. The entries already report
-        // success, so only those of failed messages are replaced.
+        // Write the log, and wait for each message to become durable. The response entry of each
+        // appended message already reports success, and is replaced only if the wait fails.
         let bytes = batch.pending.iter().map(|send| send.bytes).sum();
         let _in_flight = InFlightBytesGuard::count(&session.in_flight_bytes, bytes);
         self.group_commit.write().await;
@@ -342,24 +354,30 @@ impl GrpcGateway {
             // If the send has created its topic, the topic must be durable too.
             if let Some(topic) = &send.unregistered_topic {
                 match Box::pin(wait_for_new_topic(broker, topic)).await {
-                    Some(end) => {
-                        send.durability.end_phy_offset = send.durability.end_phy_offset.max(end)
+                    Some(topic_record_end) => {
+                        send.durability.end_phy_offset =
+                            send.durability.end_phy_offset.max(topic_record_end)
                     }
+                    // The topic could not be logged, so a crash could lose it.
                     None => send.response_code = response_code::FLUSH_DISK_TIMEOUT,
                 }
             }
 
             let error = match send.durability.wait(broker, send.bytes, received_at).await {
                 Ok(()) if send.response_code == response_code::SUCCESS => continue,
-                Ok(()) => RequestError::new(send.response_code, ""),
+                Ok(()) => {
+                    let no_remark = "";
+                    RequestError::new(send.response_code, no_remark)
+                }
                 Err(error) => error,
             };
             broker.node.metrics.failed_sends.record(error.code);
             batch.entries[send.response_entry_index] = failed(error.into());
         }
 
-        // Hold back rejections that are due to a handover until this broker is no longer the
-        // master, so that the client's immediate retry can be forwarded to the new one.
+        // Some messages may have been rejected because this master is handing over to another
+        // broker. Delay the response until this broker is no longer the master, so that the
+        // client's immediate retry can be forwarded to the new master.
         if batch.is_handing_over && broker.node.elects_master() {
             let mut roles = broker.node.role.subscribe();
             let demoted = roles.wait_for(|role| role.role != ReplicaRole::Master);
@@ -369,15 +387,15 @@ impl GrpcGateway {
     }
 
     /// Appends each message, and adds its outcome to `batch`. A rejected message fails only its own
-    /// entry. Returns an error if a quota defers the call.
+    /// response entry. Returns an error if the call has to wait for a quota.
     #[inline]
     fn append_all(
         &self,
         caller: &GrpcCaller,
         session: &Arc<GrpcSession>,
-        queues: Option<&OrderTopicQueueCounts>,
+        order_queues: Option<&OrderTopicQueueCounts>,
         messages: Vec<Message>,
-        first_mode: SendThrottleMode,
+        first_throttle_mode: SendThrottleMode,
         batch: &mut AppendedBatch,
     ) -> Result<(), GrpcSendError> {
         let broker = &self.broker;
@@ -391,14 +409,22 @@ impl GrpcGateway {
         for message in messages {
             let index = batch.entries.len();
 
-            // Only the first message that is appended can be deferred. The others follow it without
-            // a delay.
+            // Only the first message that is appended may have to wait for the quota. The other
+            // messages follow without a delay.
             let mode = if batch.pending.is_empty() {
-                first_mode
+                first_throttle_mode
             } else {
                 SendThrottleMode::RestOfBatch
             };
-            match append(&appender, session, principal, queues, message, index, mode) {
+            match append(
+                &appender,
+                session,
+                principal,
+                order_queues,
+                message,
+                index,
+                mode,
+            ) {
                 Ok((entry, pending)) => {
                     batch.entries.push(entry);
                     batch.pending.push(pending);
@@ -424,31 +450,39 @@ impl GrpcGateway {
         requests.try_reserve(bytes).ok_or_else(busy)
     }
 
-    /// Forwards messages over `link`, pipelined. Returns one entry for each message.
+    /// Forwards messages to the master over `link`, without waiting for each response before the
+    /// next message is sent. Returns one response entry for each message.
     pub(super) async fn send_all_to_master(
         &self,
         link: &Arc<MasterLink>,
         session: &Arc<GrpcSession>,
         caller: &GrpcCaller,
-        queues: Option<&OrderTopicQueueCounts>,
+        order_queues: Option<&OrderTopicQueueCounts>,
         messages: Vec<Message>,
     ) -> Vec<SendResultEntry> {
         let principal = &self.signer(caller);
         let mut entries = Vec::with_capacity(messages.len());
-        let mut responses = VecDeque::new();
+        let mut pending_responses = VecDeque::new();
         let mut messages = messages.into_iter();
 
         loop {
-            // Forwarding copies a message. To limit the copies, only one message is in flight while
-            // the link is congested; otherwise all are sent at once.
-            while (responses.is_empty() || !link.is_congested())
+            // Forwarding a message makes a copy of it. While the link is congested, keep only one
+            // message in flight, to limit the memory for these copies. Otherwise send all messages
+            // at once.
+            while (pending_responses.is_empty() || !link.is_congested())
                 && let Some(message) = messages.next()
             {
-                responses.push_back(self.send_to_master(link, session, principal, queues, message));
+                pending_responses.push_back(self.send_to_master(
+                    link,
+                    session,
+                    principal,
+                    order_queues,
+                    message,
+                ));
             }
 
             // Wait for the oldest response. If there is none, all messages are done.
-            entries.push(match responses.pop_front() {
+            entries.push(match pending_responses.pop_front() {
                 Some(Ok(response)) => response.await.unwrap_or_else(failed),
                 Some(Err(status)) => failed(status),
                 None => return entries,
@@ -473,8 +507,8 @@ impl GrpcGateway {
             )
         })?;
 
-        // The producer group of a gRPC client is its topic.
-        let ending = caller.principal.authorize(EndTransactionRequest {
+        // A gRPC client has no producer group, so the name of the topic serves as the group name.
+        let end_request = caller.principal.authorize(EndTransactionRequest {
             producer_group: topic.clone(),
             topic: Some(topic),
             phy_offset: id.phy_offset,
@@ -488,28 +522,32 @@ impl GrpcGateway {
 
         // Unless this broker is the master, forward the decision.
         if let Some(link) = self.master_link(&session, ForwardPolicy::Always).await? {
-            let command = end_transaction_command(&ending);
+            let command = end_transaction_command(&end_request);
             self.ask_master(&link, &caller.principal, command).await?;
             return Ok(EndTransactionResponse::default());
         }
 
-        // End the transaction on this task if its half message is in memory, and otherwise on a
-        // thread that may read from disk.
-        let in_memory = {
+        // If the half message is in memory, end the transaction right here. Otherwise
+        // `end_in_memory` returns `None`, and the transaction is ended on a thread that may read
+        // from disk.
+        let durability_if_in_memory = {
             let appender = MessageAppender {
                 broker,
                 config: &broker.node.config(),
                 topics: &broker.metadata.topics.table(),
             };
-            end_in_memory(&appender, &ending)?
+            end_in_memory(&appender, &end_request)?
         };
-        let durability = match in_memory {
+        let durability = match durability_if_in_memory {
             Some(durability) => durability,
-            None => run_blocking(broker, move |broker| end_from_disk(broker, &ending)).await?,
+            None => run_blocking(broker, move |broker| end_from_disk(broker, &end_request)).await?,
         };
 
+        // Write the decision to the log, and wait until it is durable. Unlike a send, this call holds
+        // no message bytes while it waits.
         self.group_commit.write().await;
-        durability.wait(broker, 0, received_at).await?;
+        let message_bytes = 0;
+        durability.wait(broker, message_bytes, received_at).await?;
         Ok(EndTransactionResponse::default())
     }
 
@@ -521,17 +559,22 @@ impl GrpcGateway {
     ) -> Result<RecallMessageResponse, Status> {
         let session = self.session(caller)?;
         let topic = self.user_topic(request.topic)?;
+
+        // A gRPC client has no producer group, so the name of the topic serves as the group name.
         let request = caller.principal.authorize(RecallRequest {
             producer_group: topic.clone(),
             topic,
             handle: request.recall_handle,
             is_forwarded: false,
         })?;
+
+        // The topic must be one that accepts delayed messages.
         if let Some(topic) = self.broker.metadata.topics.get(&request.topic) {
             check_type(&self.broker.node.config(), &topic, message_type::DELAY)?;
         }
 
-        // Without a link, this broker is the master and recalls the message itself.
+        // If there is no link to a master, this broker is the master and recalls the message
+        // itself. Otherwise it forwards the request over the link.
         let message_id = match self.master_link(&session, ForwardPolicy::Always).await? {
             None => recall(&self.broker, request).await?,
             Some(link) => {
@@ -653,23 +696,27 @@ pub(super) fn check_message(
     Ok(validated)
 }
 
-/// Validates and appends one message. Returns its response entry, which reports success, and what
-/// must become durable before that entry is sent. `entry_index` is the message's index in the
-/// request.
+/// Validates and appends one message. Returns the message's response entry, which already reports
+/// success. Also returns a [`PendingSend`], which says what must become durable before the entry is
+/// sent.
+///
+/// `entry_index` is the message's index in the request. `order_queues` has the queue counts by
+/// which an ordered message was routed to this broker group.
 fn append(
     appender: &MessageAppender<'_>,
     session: &Arc<GrpcSession>,
     principal: &Principal,
-    queues: Option<&OrderTopicQueueCounts>,
+    order_queues: Option<&OrderTopicQueueCounts>,
     mut message: Message,
     entry_index: usize,
     throttle_mode: SendThrottleMode,
 ) -> Result<(SendResultEntry, PendingSend), GrpcSendError> {
     let broker = appender.broker;
     let topic_name = topic_of(message.topic.take())?;
-    let queue_id = owner::queue_id(queues, &message);
+    let queue_id = owner::queue_id(order_queues, &message);
 
-    // Light queues are not in the snapshot of the topic table, so they need a second lookup.
+    // `appender.topics` is a snapshot of the topic table without the light queues (LMQ), so a light
+    // queue needs a second lookup.
     let light_queue;
     let topic = match appender.topics.get(&topic_name) {
         Some(topic) => topic,
@@ -701,8 +748,9 @@ fn append(
             throttle_mode,
         })?;
 
-        // Register a new producer at once. Otherwise the broker could not check back on its
-        // transactions until the next heartbeat.
+        // If the client sends to this topic for the first time, register it as a producer at once.
+        // Otherwise the broker could not ask the client about its open transactions until the next
+        // heartbeat.
         if session.add_publication(principal, &topic_name) {
             session.register(principal)?;
         }
@@ -713,8 +761,8 @@ fn append(
             .map_err(|rejection| record_rejection(broker, &topic_name, rejection))?;
         drop(request);
 
-        // The transaction id tells the broker where the half message is when the client ends the
-        // transaction.
+        // The transaction id contains the position of the half message. The client sends the id
+        // back when it ends the transaction.
         let is_half_message = validated.message_type == message_type::TRANSACTION;
         let transaction = is_half_message.then(|| TransactionId {
             phy_offset: stored.appended.phy_offset.cast_signed(),

@@ -19,8 +19,10 @@ pub(super) fn is_node(language: &str) -> bool {
     matches!(language, "HTTP" | "NODE_JS")
 }
 
-/// The policy for a client with this `x-mq-language` and version. `delays_ms` has the delay before
-/// each retry; the last one repeats.
+/// Returns the retry policy to send to a gRPC client, adapted to the client's language
+/// (`x-mq-language`) and version.
+///
+/// `delays_ms` has the delay before each retry. Its last delay also applies to all further retries.
 pub(super) fn for_client(
     (language, version): (&str, &str),
     delays_ms: &[i64],
@@ -35,12 +37,14 @@ pub(super) fn for_client(
     if is_node(language) {
         // The Node.js client ignores a list of delays and would retry immediately, so it gets an
         // exponential policy that approximates the list.
-        let (initial, max, multiplier) = exponential_fit(&Vec::from_iter(delays_ms), max_retries);
+        let (initial_ms, max_ms, multiplier) =
+            exponential_fit(&Vec::from_iter(delays_ms), max_retries);
 
-        // Old versions read the `seconds` field as milliseconds, so they get the milliseconds in
-        // that field.
+        // Old versions of that client misread the `seconds` field of a duration as milliseconds.
+        // For those versions, put the number of milliseconds into that field.
         let version_numbers = version.split('.').map_while(|n| n.parse::<u32>().ok());
-        let reads_seconds_as_millis = version_numbers.le(NODE_READS_SECONDS_AS_MILLIS);
+        let last_affected_version = NODE_READS_SECONDS_AS_MILLIS;
+        let reads_seconds_as_millis = version_numbers.le(last_affected_version);
         let encode = if reads_seconds_as_millis {
             seconds
         } else {
@@ -48,8 +52,8 @@ pub(super) fn for_client(
         };
 
         policy.exponential_backoff = Some(ExponentialBackoff {
-            initial: Some(encode(initial)),
-            max: Some(encode(max)),
+            initial: Some(encode(initial_ms)),
+            max: Some(encode(max_ms)),
             multiplier,
         });
     } else {
@@ -58,8 +62,10 @@ pub(super) fn for_client(
             "PYTHON" => seconds((ms + 999) / 1_000),
             _ => duration(ms),
         };
-        let next = delays_ms.map(encode).collect();
-        policy.customized_backoff = Some(CustomizedBackoff { next });
+        let encoded_delays = delays_ms.map(encode).collect();
+        policy.customized_backoff = Some(CustomizedBackoff {
+            next: encoded_delays,
+        });
     }
 
     policy

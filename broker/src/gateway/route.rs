@@ -31,14 +31,15 @@ pub(super) struct EndpointResolver {
 /// The queues of a topic on all masters, in a stable order.
 ///
 /// If `lists_members` is set and this broker's group elects its master, the queues of that group
-/// have the addresses of all its members. `requested` has the endpoints through which the client
-/// says that it has reached this broker.
+/// have the addresses of all its members.
+///
+/// `requested_endpoints` are the endpoints that the client says it has used to reach this broker.
 pub(super) async fn queues(
     broker: &BrokerState,
     resolver: &EndpointResolver,
     topic: &str,
     lists_members: bool,
-    requested: Option<Endpoints>,
+    requested_endpoints: Option<Endpoints>,
 ) -> Result<Vec<MessageQueue>, Status> {
     // Prefer the route from the name servers. Without one, list only this broker.
     let local_topic = broker.metadata.topics.get(topic);
@@ -49,8 +50,9 @@ pub(super) async fn queues(
         (None, None) => return Err(super::topic_not_found(topic)),
     };
 
-    // Only a broker that has the topic knows its message type. If the type is unknown here or is
-    // not checked, advertise all types ("MIXED"); the broker that gets a message still checks it.
+    // This broker knows the topic's message type only if it has the topic. If the type is unknown
+    // or type checks are off, advertise all types ("MIXED"). The broker that receives a message
+    // still applies its own check.
     let type_attribute = match &local_topic {
         Some(local_topic) if broker.node.config().enable_topic_message_type_check => {
             let attributes = &local_topic.config.attributes;
@@ -59,7 +61,8 @@ pub(super) async fn queues(
         _ => Some("MIXED"),
     };
 
-    let external = match &resolver.listener {
+    // A client on an external listener needs the external addresses of the brokers.
+    let external_listener = match &resolver.listener {
         Some(listener) => Some((listener, broker.routes.external_addresses().await)),
         None => None,
     };
@@ -67,11 +70,11 @@ pub(super) async fn queues(
     let own_address = broker.node.address();
 
     // With `useEndpointPortFromRequest`, this broker is listed under the endpoint that the client
-    // has used. That requires a single address and a single broker group; otherwise it is unknown
-    // which address leads to which broker.
-    let echoed_endpoints = requested.filter(|requested| {
+    // has used. That requires a request with a single address and a route with a single broker
+    // group. Otherwise it is unknown which address leads to which broker.
+    let echoed_endpoints = requested_endpoints.filter(|requested_endpoints| {
         config.use_endpoint_port_from_request
-            && requested.addresses.len() == 1
+            && requested_endpoints.addresses.len() == 1
             && route.broker_datas.len() == 1
     });
 
@@ -85,7 +88,7 @@ pub(super) async fn queues(
             Some(config.grpc_server_port)
         };
         let internal_address = grpc_address(address, grpc_port, resolver.grpc_port_offset)?;
-        match &external {
+        match &external_listener {
             Some((listener, addresses)) => {
                 endpoints(addresses.get(&external_address_key(listener, &internal_address))?)
             }
@@ -98,7 +101,7 @@ pub(super) async fn queues(
     let forwarding_group = (lists_members && elects_master).then(|| broker.node.name());
     let message_types = messages::accepted_message_types(type_attribute);
     let queues = queues_of_route(&route, topic, forwarding_group, resolve, message_types);
-    if queues.is_empty() && external.is_some() {
+    if queues.is_empty() && external_listener.is_some() {
         return Err(Status::new(
             code::INTERNAL_SERVER_ERROR,
             format!("no broker of the topic {topic} has an address for external clients yet"),
@@ -143,33 +146,43 @@ fn queues_of_route(
     queue_datas.sort_by(|a, b| a.broker_name.cmp(&b.broker_name));
 
     let mut queues = Vec::new();
-    for data in queue_datas {
-        let lists_members = forwarding_group == Some(data.broker_name.as_str());
-        let Some(endpoints) = group_endpoints(route, &data.broker_name, lists_members, &resolve)
+    for queue_data in queue_datas {
+        let lists_members = forwarding_group == Some(queue_data.broker_name.as_str());
+        let Some(endpoints) =
+            group_endpoints(route, &queue_data.broker_name, lists_members, &resolve)
         else {
             continue;
         };
 
-        // As in remoting, the ids below `readable` can be read, and those below `writable` written.
-        let count = |is_allowed: bool, count: i32| if is_allowed { count } else { 0 };
-        let readable = count(perm::is_readable(data.perm), data.read_queue_nums);
-        let writable = count(perm::is_writable(data.perm), data.write_queue_nums);
-        queues.extend((0..readable.max(writable)).map(|id| MessageQueue {
-            topic: Some(Resource::named(topic)),
-            id,
-            permission: match (id < readable, id < writable) {
-                (true, true) => permission::READ_WRITE,
-                (true, false) => permission::READ,
-                (false, true) => permission::WRITE,
-                (false, false) => permission::NONE,
-            },
-            broker: Some(Broker {
-                name: data.broker_name.clone(),
-                id: 0,
-                endpoints: Some(endpoints.clone()),
+        // As in the remoting protocol, a queue is readable if its id is below `readable_count`, and
+        // writable if its id is below `writable_count`.
+        let count_if = |is_allowed: bool, count: i32| if is_allowed { count } else { 0 };
+        let readable_count = count_if(
+            perm::is_readable(queue_data.perm),
+            queue_data.read_queue_nums,
+        );
+        let writable_count = count_if(
+            perm::is_writable(queue_data.perm),
+            queue_data.write_queue_nums,
+        );
+        queues.extend(
+            (0..readable_count.max(writable_count)).map(|id| MessageQueue {
+                topic: Some(Resource::named(topic)),
+                id,
+                permission: match (id < readable_count, id < writable_count) {
+                    (true, true) => permission::READ_WRITE,
+                    (true, false) => permission::READ,
+                    (false, true) => permission::WRITE,
+                    (false, false) => permission::NONE,
+                },
+                broker: Some(Broker {
+                    name: queue_data.broker_name.clone(),
+                    id: 0,
+                    endpoints: Some(endpoints.clone()),
+                }),
+                accept_message_types: message_types.to_vec(),
             }),
-            accept_message_types: message_types.to_vec(),
-        }));
+        );
     }
     queues
 }

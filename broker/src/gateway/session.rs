@@ -111,18 +111,16 @@ impl PubSubSettings {
             unit_mode: false,
         };
 
-        // The topic serves as the producer group, so any producer of the topic can answer a
-        // transaction check.
+        // gRPC producers have no producer group, so the topic's name serves as the group. Any
+        // producer of the topic can then answer a transaction check.
         let producer = |topic: &String| ProducerData {
             group_name: topic.clone(),
         };
 
+        let is_consumer = !self.consumer_group.is_empty();
         HeartbeatData {
             client_id: client_id.to_owned(),
-            consumer_data_set: (!self.consumer_group.is_empty())
-                .then(consumer)
-                .into_iter()
-                .collect(),
+            consumer_data_set: is_consumer.then(consumer).into_iter().collect(),
             producer_data_set: self.publishing_topics.iter().map(producer).collect(),
             ..HeartbeatData::default()
         }
@@ -281,6 +279,8 @@ impl GrpcClientSession for GrpcSession {
 }
 
 impl GrpcSession {
+    /// Creates the session of the gRPC client that made `call`. The session counts as one open
+    /// connection of the broker.
     pub(super) fn open(
         broker: &Arc<BrokerState>,
         call: &GrpcCallContext,
@@ -471,9 +471,11 @@ impl GrpcSession {
         Ok(())
     }
 
-    /// Sets the client's group and adds subscriptions. Topics beyond [`MAX_TOPICS`] are ignored,
-    /// and so is the whole call if the session is closed. Fails without a change if the
-    /// registration memory has no room.
+    /// Sets the client's consumer group in `settings`, and adds the subscriptions in `added`.
+    ///
+    /// Once the session has [`MAX_TOPICS`] topics, further topics are ignored. If the session is
+    /// closed, nothing changes. Fails without a change if the broker's memory budget for client
+    /// registrations has no room.
     fn admit(
         &self,
         settings: &mut PubSubSettings,
@@ -485,25 +487,32 @@ impl GrpcSession {
             return Ok(());
         }
 
-        // Merge the new filters into a copy, because `settings` must not change until the memory is
-        // granted.
-        let mut merged: BTreeMap<_, _> = settings.filters().collect();
-        let mut changed = Vec::new();
+        // Merge the new filters into a copy of the existing filters, because `settings` must not
+        // change until the memory is granted.
+        let mut merged_filters: BTreeMap<_, _> = settings.filters().collect();
+        let mut changed_filters = Vec::new();
         for (request, filter) in added {
             let topic = &*request.topic;
-            let has_room = merged.len() < MAX_TOPICS || merged.contains_key(topic);
-            if has_room && merged.insert(topic, *filter) != Some(*filter) {
-                changed.push((topic, *filter));
+            let has_room = merged_filters.len() < MAX_TOPICS || merged_filters.contains_key(topic);
+            if !has_room {
+                continue;
+            }
+            let previous_filter = merged_filters.insert(topic, *filter);
+            if previous_filter != Some(*filter) {
+                changed_filters.push((topic, *filter));
             }
         }
 
         let registration_memory = &self.broker.clients.registration_memory;
-        if !registration_memory.admit_session(self.id, group, merged.into_iter().map(subscription))
-        {
+        if !registration_memory.admit_session(
+            self.id,
+            group,
+            merged_filters.into_iter().map(subscription),
+        ) {
             return Err(client_manage::no_room());
         }
 
-        for (topic, (kind, expression)) in changed {
+        for (topic, (kind, expression)) in changed_filters {
             let filter = (kind.to_owned(), expression.to_owned());
             settings.filters_by_topic.insert(topic.to_owned(), filter);
         }
@@ -609,9 +618,12 @@ impl GrpcSession {
         });
     }
 
-    /// Writes to the log that the client holds the oldest `count` of its new batches, except those
-    /// that are already acknowledged. From then on their leases are renewed, even by another
-    /// master. Returns how many batches remain to be recorded, or 0 if the session is closed.
+    /// Records in the log that this client is the *holder* of batches that it has just received. A
+    /// holder's leases are renewed automatically, even by another master.
+    ///
+    /// Handles the oldest `count` batches that are not recorded yet, and skips those that are
+    /// already acknowledged. Returns how many batches remain to be recorded, or 0 if the session is
+    /// closed.
     pub(super) fn record_holder(&self, count: usize) -> usize {
         let broker = &*self.broker;
         if !self.is_open() {
@@ -621,19 +633,20 @@ impl GrpcSession {
         let mut encoder = PopLeaseRecordEncoder::default();
         let mut unrecorded = self.batches_awaiting_first_renewal.lock();
         let count = count.min(unrecorded.len());
-        for held in unrecorded.drain(..count) {
-            let location = (held.queue, held.batch);
+        for received in unrecorded.drain(..count) {
+            let location = (received.queue, received.batch);
             let holder = Some(self.auto_renew_consumer_id);
-            if leases::renew(
+            let is_still_leased = leases::renew(
                 broker,
-                &held.group,
-                &held.topic,
+                &received.group,
+                &received.topic,
                 location,
                 LEASE_MS,
                 holder,
                 &mut encoder,
-            ) {
-                self.auto_renewed_batches.lock().push(held);
+            );
+            if is_still_leased {
+                self.auto_renewed_batches.lock().push(received);
             }
         }
         let remaining = unrecorded.len();
@@ -644,16 +657,18 @@ impl GrpcSession {
     }
 
     /// Renews the leases of the messages that the client is still processing. If the session is
-    /// closed, shortens them instead, so that the messages are soon redelivered.
+    /// closed, shortens the leases instead, so that the messages are soon redelivered.
     pub(super) fn renew(&self) {
         let broker = &*self.broker;
         let now = broker.node.clock.now_ms();
         let is_open = self.is_open();
         let mut encoder = PopLeaseRecordEncoder::default();
 
-        // Adopt the leases that the log attributes to this client, for example after a failover. A
-        // closed session also takes its newest batches, so that their leases are shortened too.
+        // Adopt the batches for which the log names this client as the holder, for example after a
+        // failover.
         let mut adopted = broker.pop_leases.claim(self.auto_renew_consumer_id);
+        // A closed session also adopts the batches that were never renewed, so that their leases are
+        // shortened too.
         if !is_open {
             adopted.extend(self.batches_awaiting_first_renewal.lock().drain(..));
         }
@@ -668,8 +683,8 @@ impl GrpcSession {
             });
         }
 
-        // Renew the leases that are due, or shorten all if the session is closed. A batch stays in
-        // the list only if it will need another renewal.
+        // Renew the leases that are due, or shorten all leases if the session is closed. A batch
+        // stays in `batches` only if it will need another renewal.
         batches.retain_mut(|held| {
             let is_due = held.invisible_until_ms <= now + RENEW_BEFORE_MS;
             if is_open && !is_due {

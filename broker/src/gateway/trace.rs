@@ -67,28 +67,34 @@ struct TraceBuffer {
 }
 
 impl TraceBuffer {
+    /// Adds `record` to a buffered trace message of the client `sender`. Drops the record if the
+    /// buffer is full.
     fn push(&mut self, sender: &Principal, record: &TraceRecord) {
         if self.bytes >= MAX_BUFFERED_BYTES {
             self.dropped_records += 1;
             return;
         }
 
-        // Continue the client's last message if it has room, or begin a new one.
+        // Append to the client's last trace message if that message has room and is from the same
+        // user. Otherwise begin a new trace message.
         let messages = self.messages_by_client.entry(sender.address()).or_default();
-        let has_room = |last: &mut TraceMessage| {
+        let can_append_to = |last: &mut TraceMessage| {
             last.body.len() < FULL_MESSAGE_BYTES && last.sender.user() == sender.user()
         };
-        let mut message = messages.pop_if(has_room).unwrap_or_else(|| TraceMessage {
-            sender: sender.clone(),
-            keys: BTreeSet::new(),
-            body: String::new(),
-        });
+        let mut message = messages
+            .pop_if(can_append_to)
+            .unwrap_or_else(|| TraceMessage {
+                sender: sender.clone(),
+                keys: BTreeSet::new(),
+                body: String::new(),
+            });
 
         let line = record.encode();
         self.bytes += line.len();
         message.body += &line;
 
-        // Tools search for traces by the id and the keys of the traced message.
+        // Tools search for traces by the id and the keys of the traced message, so make these the
+        // keys of the trace message.
         for text in [&record.msg_id, &record.keys].map(|text| field_text(text)) {
             for key in text.split_whitespace() {
                 self.bytes += size_of::<String>() + key.len();
@@ -176,18 +182,19 @@ impl MessageTracer {
         drop_reason
     }
 
-    /// Appends a trace message to this broker's log. The caller must write the log.
+    /// Appends a trace message to this broker's log. The message is only buffered in memory, so the
+    /// caller must afterwards have the store write it to the log's files.
     fn append(&self, message: &TraceMessage) -> Result<(), PutError> {
         let broker = &*self.broker;
-        // A read-only broker stores no traces. Otherwise the traces of the sends that it rejects
-        // would keep growing its log.
+        // A read-only broker stores no traces. Otherwise its log would keep growing, because even a
+        // rejected send leaves a trace.
         if !perm::is_writable(broker.node.config().broker_permission) {
             return Err(PutError::Busy("brokerPermission forbids writes"));
         }
 
         let topic = system_topic(broker, &self.topic)?;
         let (keys, properties) = message.properties();
-        let stored = PutMessage {
+        let put_message = PutMessage {
             queue: queue_of(broker, &topic, 0)?,
             flag: 0,
             sys_flag: 0,
@@ -202,11 +209,12 @@ impl MessageTracer {
             unique_key: "",
             keys: &keys,
         };
-        let appended = broker.store.append(&[stored])?;
+        let appended = broker.store.append(&[put_message])?;
 
         let stats = &broker.node.stats;
         let bytes = appended.end_phy_offset - appended.phy_offset;
-        stats.put(topic.stats(stats), 1, bytes);
+        let message_count = 1;
+        stats.put(topic.stats(stats), message_count, bytes);
         Ok(())
     }
 
@@ -278,16 +286,18 @@ impl ClientTracer<'_> {
         }
     }
 
-    /// Prepares the records of a send request, which [`Self::sent`] completes. The producer group
-    /// of a gRPC client is its topic.
+    /// Prepares one trace record for each message of a send request. [`Self::sent`] later completes
+    /// the records with the results.
     pub(super) fn sending(&self, messages: &[Message]) -> Vec<TraceRecord> {
-        let record = |message: &Message| {
+        let to_record = |message: &Message| {
             let topic = message.topic.as_ref().map_or("", |topic| &topic.name);
+            // A gRPC client has no producer group, so the topic's name stands in for it.
+            let producer_group = topic;
             let mut record = TraceRecord {
                 topic: field_text(topic),
                 store_host: self.tracer.broker.node.store_host().to_string(),
                 body_bytes: saturating_i32(message.body.len()),
-                ..self.record(TraceType::Pub, topic)
+                ..self.record(TraceType::Pub, producer_group)
             };
             if let Some(system) = &message.system_properties {
                 record.msg_id = field_text(&system.message_id);
@@ -307,7 +317,7 @@ impl ClientTracer<'_> {
         messages
             .iter()
             .take(MAX_RECORDS_PER_CALL)
-            .map(record)
+            .map(to_record)
             .collect()
     }
 

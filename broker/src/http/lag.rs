@@ -53,21 +53,24 @@ pub(super) fn pairs(broker: &BrokerState) -> Vec<(String, String)> {
     pairs
 }
 
-/// The backlogs of these pairs of a group and a topic. May read from disk.
+/// Measures the backlog of each `(group, topic)` in `pairs`. May read from disk.
 pub(super) fn backlogs(broker: &BrokerState, pairs: Vec<(String, String)>) -> Vec<ConsumerLag> {
-    let deadline = broker.node.clock.monotonic() + AGE_READ_BUDGET;
+    let age_read_deadline = broker.node.clock.monotonic() + AGE_READ_BUDGET;
     let mut backlogs = Vec::with_capacity(pairs.len());
     let scanner = BacklogScanner::new(broker);
 
     for (group, topic) in pairs {
+        // If the group consumes the lite topics under this parent topic, one backlog covers all of
+        // them.
         if is_parent_of(broker, &group, &topic) {
             backlogs.extend(of_lite_topics(broker, group));
             continue;
         }
 
-        // A group that pops also has a backlog in its pop retry topics. Each gets its own row.
+        // A group that pops also has a backlog in its pop retry topics. Each retry topic is
+        // reported as a separate backlog.
         let is_popped = broker.pop_leases.find(&group, &topic).is_some();
-        let sources: &[PopSourceTopicKind] = if is_popped {
+        let topic_kinds: &[PopSourceTopicKind] = if is_popped {
             &[
                 PopSourceTopicKind::Topic,
                 PopSourceTopicKind::Retry,
@@ -77,17 +80,18 @@ pub(super) fn backlogs(broker: &BrokerState, pairs: Vec<(String, String)>) -> Ve
             &[PopSourceTopicKind::Topic]
         };
 
-        for source in sources {
-            let Some((mut backlog, oldest)) = measure(broker, &scanner, &group, &topic, *source)
+        for topic_kind in topic_kinds {
+            let Some((mut backlog, oldest)) =
+                measure(broker, &scanner, &group, &topic, *topic_kind)
             else {
                 continue;
             };
 
-            // Reading an age may need the disk, so ages are left out once the time budget is used
-            // up.
-            let stored_topic = source.topic(&group, &topic);
+            // Reading a message's age may need the disk, so the ages stay unset once the deadline
+            // has passed.
+            let stored_topic = topic_kind.topic(&group, &topic);
             let age = |message: OldestMessage| {
-                if broker.node.clock.monotonic() < deadline {
+                if broker.node.clock.monotonic() < age_read_deadline {
                     message.age_ms(broker, &stored_topic)
                 } else {
                     None
@@ -133,7 +137,14 @@ struct OldestMessage {
 
 impl OldestMessage {
     /// Considers the first message of a queue in the range `offset..end`.
-    fn add(&mut self, broker: &BrokerState, topic: &str, queue_id: i32, offset: i64, end: i64) {
+    fn keep_older(
+        &mut self,
+        broker: &BrokerState,
+        topic: &str,
+        queue_id: i32,
+        offset: i64,
+        end: i64,
+    ) {
         // Messages before the queue's minimum offset have been deleted.
         let offset = offset.max(broker.store.min_offset(topic, queue_id));
         if offset >= end {
@@ -173,9 +184,12 @@ struct BacklogHeads {
     unread: OldestMessage,
 }
 
-/// Measures the backlog of a group in `topic`, or in one of its pop retry topics, as `topic_kind`
-/// says. The ages are left unset; the caller reads them from the returned oldest messages. Returns
-/// `None` if the topic does not exist, or a queue cannot be loaded.
+/// Measures the backlog of `group`. `topic_kind` selects what is measured: `topic` itself, or one
+/// of the group's pop retry topics for `topic`.
+///
+/// Returns the backlog with its ages unset, and the locations of the oldest messages, from which
+/// the caller reads the ages. Returns `None` if the topic does not exist, or a queue cannot be
+/// loaded.
 fn measure(
     broker: &BrokerState,
     scanner: &BacklogScanner<'_>,
@@ -188,10 +202,10 @@ fn measure(
     let committed_offsets = broker.metadata.offsets.offsets(group, stored_topic);
     let topic_leases = broker.pop_leases.find(group, topic);
 
-    // As in the group's statistics, a pulling group also has a backlog in the queues for which it
-    // has not committed an offset yet. This applies once it has an offset in any queue of the
-    // topic, or if it assigns its queues itself.
-    let reads_all_queues = topic_leases.is_none()
+    // A pulling group may have no committed offset in some queues. Such queues count from their
+    // minimum offset if the group has an offset in any queue of the topic, or if it assigns its
+    // queues itself. The group's statistics use the same rule.
+    let counts_uncommitted_queues = topic_leases.is_none()
         && (committed_offsets.is_some() || ConsumerGroupTopics::of(broker, group).assigns_queues());
 
     // All messages of a retry topic are meant for the group, so they are not filtered.
@@ -201,23 +215,28 @@ fn measure(
     };
 
     let mut committed_sum = 0_i64;
-    let mut ready = 0;
-    let mut in_flight = 0;
+    let mut ready_count = 0;
+    let mut in_flight_count = 0;
     let mut oldest = BacklogHeads::default();
-    for id in 0..config.write_queue_nums.max(config.read_queue_nums) {
-        let (_, end) = broker.store.offset_range(stored_topic, id).ok()?;
+    for queue_id in 0..config.write_queue_nums.max(config.read_queue_nums) {
+        let (_, queue_end) = broker.store.offset_range(stored_topic, queue_id).ok()?;
 
         // Find the group's progress in this queue: from its leases if it pops, or else from its
         // offsets.
         let pop_progress = topic_leases.as_ref().and_then(|topic_leases| {
             let lease_queues = topic_leases.lock()?;
-            let queue = PopQueueId { topic_kind, id };
+            let queue = PopQueueId {
+                topic_kind,
+                id: queue_id,
+            };
             lease_queues.queues.get(&queue).map(QueueProgress::of_pops)
         });
         let committed = committed_offsets
             .as_ref()
-            .and_then(|offsets| offsets.get(&id).copied())
-            .or_else(|| reads_all_queues.then(|| broker.store.min_offset(stored_topic, id)));
+            .and_then(|offsets| offsets.get(&queue_id).copied())
+            .or_else(|| {
+                counts_uncommitted_queues.then(|| broker.store.min_offset(stored_topic, queue_id))
+            });
 
         let QueueProgress {
             unacked_offset,
@@ -226,38 +245,43 @@ fn measure(
         } = match (pop_progress, committed) {
             (Some(progress), _) => progress,
             (None, Some(committed)) => {
-                let pulled = broker
-                    .metadata
-                    .offsets
-                    .query_pull_offset(group, stored_topic, id);
-                QueueProgress::of_pulls(committed, pulled, end)
+                let pulled =
+                    broker
+                        .metadata
+                        .offsets
+                        .query_pull_offset(group, stored_topic, queue_id);
+                QueueProgress::of_pulls(committed, pulled, queue_end)
             }
             // The group has not begun to consume this queue. Upstream counts nothing either.
             (None, None) => continue,
         };
 
-        // Messages from `unacked_offset` to `unread_offset` are in flight, and later ones are
-        // ready. Pops can be acknowledged out of order, so for them only the leases tell how many
-        // are in flight.
-        let queue = (stored_topic, id);
+        // Messages from `unacked_offset` to `unread_offset` have been delivered. Later messages are
+        // unread, and count as ready.
+        let queue = (stored_topic, queue_id);
         let delivered = scanner
             .scan(queue, &filter, unacked_offset..unread_offset)
             .ok()?;
-        let unread = scanner.scan(queue, &filter, unread_offset..end).ok()?;
+        let unread = scanner
+            .scan(queue, &filter, unread_offset..queue_end)
+            .ok()?;
         committed_sum = committed_sum.saturating_add(unacked_offset);
-        in_flight += leased_count.unwrap_or(delivered.message_count);
-        ready += unread.message_count;
+
+        // For a pulling group, all delivered messages are in flight. Popped messages can be
+        // acknowledged out of order, so only those that are still leased are in flight.
+        in_flight_count += leased_count.unwrap_or(delivered.message_count);
+        ready_count += unread.message_count;
 
         // If no message is in flight, the first unread message is also the first unacknowledged
         // one.
-        let first_unread = unread.first_matching_offset().unwrap_or(end);
+        let first_unread = unread.first_matching_offset().unwrap_or(queue_end);
         let first_unacked = delivered.first_matching_offset().unwrap_or(first_unread);
         oldest
             .unacknowledged
-            .add(broker, stored_topic, id, first_unacked, end);
+            .keep_older(broker, stored_topic, queue_id, first_unacked, queue_end);
         oldest
             .unread
-            .add(broker, stored_topic, id, first_unread, end);
+            .keep_older(broker, stored_topic, queue_id, first_unread, queue_end);
     }
 
     let backlog = ConsumerLag {
@@ -265,8 +289,8 @@ fn measure(
         topic: topic.to_owned(),
         is_retry_topic: topic_kind != PopSourceTopicKind::Topic,
         committed_offset_sum: Some(committed_sum),
-        ready_message_count: ready,
-        in_flight_message_count: in_flight,
+        ready_message_count: ready_count,
+        in_flight_message_count: in_flight_count,
         oldest_unacked_age_ms: None,
         oldest_unread_age_ms: None,
     };

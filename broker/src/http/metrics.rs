@@ -58,7 +58,8 @@ fn add_identity(page: &mut MetricsPage, broker: &BrokerState) {
     );
 }
 
-/// Adds the totals of messages and requests.
+/// Adds the traffic metrics to `page`: the totals of messages and requests, and the latency of
+/// sends.
 fn add_traffic(page: &mut MetricsPage, broker: &BrokerState) {
     let stats = &broker.node.stats;
     let metrics = &broker.node.metrics;
@@ -73,14 +74,14 @@ fn add_traffic(page: &mut MetricsPage, broker: &BrokerState) {
         stats.put_size_total(),
     );
 
-    let failures = metrics
+    let failed_send_rows = metrics
         .failed_sends
         .by_status()
         .map(|(status, count)| (vec![("status", status.to_owned())], count));
     page.counters(
         "rocketmq_broker_put_failed",
         "send requests that did not get SEND_OK, by status; OTHER stands for client errors",
-        failures.collect(),
+        failed_send_rows.collect(),
     );
 
     page.requests(
@@ -94,12 +95,12 @@ fn add_traffic(page: &mut MetricsPage, broker: &BrokerState) {
         stats.get_total(),
     );
 
-    let (buckets, sum) = metrics.put_latency.buckets();
+    let (buckets, latency_sum) = metrics.put_latency.buckets();
     page.histogram(
         "rocketmq_broker_put_latency_seconds",
         "time from reading a send request to responding to it",
         buckets,
-        sum,
+        latency_sum,
     );
 }
 
@@ -182,6 +183,7 @@ fn add_status(page: &mut MetricsPage, broker: &BrokerState) {
     );
 }
 
+/// Adds the metrics of the message store to `page`.
 fn add_store(page: &mut MetricsPage, broker: &BrokerState) {
     let marks = broker.store.watermarks();
     let positions = [
@@ -259,7 +261,7 @@ fn add_replicas(page: &mut MetricsPage, context: &BrokerContext) {
     }
 }
 
-/// Adds the metrics of TLS and access control.
+/// Adds the metrics of TLS and access control to `page`.
 fn add_security(page: &mut MetricsPage, broker: &BrokerState) {
     let tls = &broker.node.tls;
     page.counter(
@@ -267,15 +269,15 @@ fn add_security(page: &mut MetricsPage, broker: &BrokerState) {
         "connections rejected because the TLS handshake failed, or because TLS is required and was not used",
         tls.rejected_count(),
     );
-    let expires = tls.expires().map(|time| (MetricLabels::new(), time));
+    let expiry_row = tls.expires().map(|time| (MetricLabels::new(), time));
     page.gauges(
         "rocketmq_certificate_expiry_timestamp_seconds",
         "earliest expiry time of the TLS certificates, as a Unix timestamp",
-        expires.into_iter().collect(),
+        expiry_row.into_iter().collect(),
     );
 
-    // Denials are counted by the account files if there are any, and otherwise by the user table.
-    // Without access control, the metric has no rows.
+    // A broker that uses ACL account files counts denied requests in `acl`. A broker that uses
+    // authentication counts them in its user table. With neither, the metric has no rows.
     let is_authentication_enabled = broker.node.settings.raw_config.authentication_enabled;
     let denials = match &broker.node.acl {
         Some(acl) => Some(&acl.denial_counters),
@@ -301,17 +303,18 @@ fn add_security(page: &mut MetricsPage, broker: &BrokerState) {
     );
 
     let acl = broker.node.acl.as_ref();
-    let outdated = acl.map(|acl| (MetricLabels::new(), i64::from(acl.is_outdated())));
+    let outdated_row = acl.map(|acl| (MetricLabels::new(), i64::from(acl.is_outdated())));
     page.gauges(
         "rocketmq_broker_accounts_outdated",
         "1 while the account files cannot be loaded, so that the previously loaded accounts stay in effect",
-        outdated.into_iter().collect(),
+        outdated_row.into_iter().collect(),
     );
 }
 
-/// Adds the standard process metrics. Those that come from `/proc` have no value on systems that
-/// lack it.
+/// Adds the standard process metrics to `page`. The metrics that are read from `/proc` have no
+/// value on systems without `/proc`.
 fn add_process(page: &mut MetricsPage, boot_timestamp: i64) {
+    /// The rows of a metric without labels: one row if there is a value, and otherwise none.
     fn optional_row<V>(value: Option<V>) -> Vec<(MetricLabels, V)> {
         value
             .into_iter()
@@ -327,35 +330,35 @@ fn add_process(page: &mut MetricsPage, boot_timestamp: i64) {
 
     // The second field of `statm` is the resident size, in pages.
     let statm = std::fs::read_to_string("/proc/self/statm").ok();
-    let pages = statm
+    let resident_pages = statm
         .as_deref()
-        .and_then(|s| s.split(' ').nth(1)?.parse::<u64>().ok());
+        .and_then(|text| text.split(' ').nth(1)?.parse::<u64>().ok());
     page.gauges(
         "process_resident_memory_bytes",
         "resident memory",
-        optional_row(pages.map(|pages| pages * rustix::param::page_size() as u64)),
+        optional_row(resident_pages.map(|pages| pages * rustix::param::page_size() as u64)),
     );
 
-    // The CPU time is the sum of utime and stime, fields 14 and 15 of `stat`. The process name
-    // (field 2) may contain spaces, so split only the text after its closing parenthesis, which
-    // begins with field 3.
+    // The CPU time is the sum of utime and stime, which are fields 14 and 15 of `stat`. Field 2,
+    // the process name in parentheses, may contain spaces. So split only the text after the closing
+    // parenthesis. That text begins with field 3, so 11 fields precede utime.
     let stat = std::fs::read_to_string("/proc/self/stat").ok();
-    let ticks = stat.as_deref().and_then(|s| {
-        let mut fields = s.rsplit_once(')')?.1.split_ascii_whitespace().skip(11);
+    let cpu_ticks = stat.as_deref().and_then(|text| {
+        let mut fields = text.rsplit_once(')')?.1.split_ascii_whitespace().skip(11);
         Some(fields.next()?.parse::<u64>().ok()? + fields.next()?.parse::<u64>().ok()?)
     });
     page.counters(
         "process_cpu_seconds",
         "CPU time",
         optional_row(
-            ticks.map(|ticks| ticks as f64 / rustix::param::clock_ticks_per_second() as f64),
+            cpu_ticks.map(|ticks| ticks as f64 / rustix::param::clock_ticks_per_second() as f64),
         ),
     );
 
-    let files = std::fs::read_dir("/proc/self/fd").ok();
+    let open_fds = std::fs::read_dir("/proc/self/fd").ok();
     page.gauges(
         "process_open_fds",
         "open files",
-        optional_row(files.map(Iterator::count)),
+        optional_row(open_fds.map(Iterator::count)),
     );
 }

@@ -39,10 +39,11 @@ pub(super) fn series(broker: &BrokerState) -> Vec<QuotaMetricSeries> {
     series
 }
 
-/// Adds the limit and the usage of each quota.
+/// Adds the metrics of the quotas to `page`: the limit and the usage of each quota, and the
+/// requests that it has delayed or refused.
 pub(super) fn add(page: &mut MetricsPage, all_series: &[QuotaMetricSeries]) {
-    // A quota limits either how many connections or polls exist at once, or a rate. Only a rate
-    // limit delays requests.
+    // A concurrency limit caps the number of simultaneous connections or waiting polls. All other
+    // quotas are rate limits. Only a rate limit delays requests.
     let (concurrency_limits, rate_limits): (Vec<_>, Vec<_>) =
         all_series.iter().partition(|series| {
             matches!(
@@ -63,26 +64,26 @@ pub(super) fn add(page: &mut MetricsPage, all_series: &[QuotaMetricSeries]) {
     page.counters(
         "rocketmq_quota_charged",
         "messages or bytes that were charged to a rate limit",
-        rows(rate_limits.iter().copied(), |counters| &counters.usage),
+        read_counter(rate_limits.iter().copied(), |counters| &counters.usage),
     );
     page.gauges(
         "rocketmq_quota_in_use",
         "connections or waiting polls that currently count towards a quota",
-        rows(concurrency_limits, |counters| &counters.usage),
+        read_counter(concurrency_limits, |counters| &counters.usage),
     );
 
     page.counters(
         "rocketmq_quota_delayed_requests",
         "requests that were delayed by a rate limit",
-        rows(rate_limits.iter().copied(), |counters| {
+        read_counter(rate_limits.iter().copied(), |counters| {
             &counters.delayed_count
         }),
     );
-    let delays = rows(rate_limits, |counters| &counters.total_delay_us).into_iter();
+    let delays_us = read_counter(rate_limits, |counters| &counters.total_delay_us).into_iter();
     page.counters(
         "rocketmq_quota_delay_seconds",
         "total time for which rate limits have delayed requests",
-        delays
+        delays_us
             .map(|(labels, micros)| (labels, micros as f64 / 1e6))
             .collect(),
     );
@@ -90,11 +91,11 @@ pub(super) fn add(page: &mut MetricsPage, all_series: &[QuotaMetricSeries]) {
     page.counters(
         "rocketmq_quota_refused_requests",
         "requests that were rejected because of a quota",
-        rows(all_series, |counters| &counters.refused_count),
+        read_counter(all_series, |counters| &counters.refused_count),
     );
 }
 
-fn rows<'a>(
+fn read_counter<'a>(
     all_series: impl IntoIterator<Item = &'a QuotaMetricSeries>,
     counter: fn(&QuotaCounters) -> &AtomicU64,
 ) -> Vec<(MetricLabels, u64)> {

@@ -76,8 +76,10 @@ impl MetricCardinalityLimit {
     }
 }
 
+/// Adds the metrics of the broker as a whole: its waiting requests, its permission, and its numbers
+/// of topics and consumer groups.
 fn add_broker(page: &mut MetricsPage, broker: &BrokerState) {
-    let waiting = [
+    let waiting_by_processor = [
         ("send", broker.pending_send_acks.waiting()),
         ("pull", broker.pools.cold_reads.tasks()),
         ("admin", broker.pools.admin_requests.tasks()),
@@ -85,8 +87,8 @@ fn add_broker(page: &mut MetricsPage, broker: &BrokerState) {
     page.gauges(
         "rocketmq_processor_watermark",
         "waiting requests: send requests wait for the log, pull requests for the disk, and admin requests for a thread",
-        waiting
-            .map(|(name, tasks)| (vec![("processor", name.to_owned())], tasks))
+        waiting_by_processor
+            .map(|(processor, tasks)| (vec![("processor", processor.to_owned())], tasks))
             .into(),
     );
 
@@ -125,27 +127,38 @@ fn add_inbound_traffic(
             .topics
             .get(topic)
             .and_then(|topic| topic.config.attributes.get("message.type").cloned());
-        let kind = declared_type.map_or_else(|| "normal".to_owned(), |kind| kind.to_lowercase());
+        let message_type = declared_type.map_or_else(
+            || "normal".to_owned(),
+            |message_type| message_type.to_lowercase(),
+        );
+        let no_group = "";
         vec![
             ("topic", topic.to_owned()),
-            ("message_type", kind),
-            ("is_system", is_system(broker, topic, "")),
+            ("message_type", message_type),
+            ("is_system", is_system(broker, topic, no_group)),
         ]
     };
 
-    let rows = limit.cut("topics", stats.sums(TOPIC_PUT_NUMS));
-    let bytes = rows
+    let message_counts = limit.cut("topics", stats.sums(TOPIC_PUT_NUMS));
+    let byte_rows = message_counts
         .iter()
         .map(|(topic, _)| (labels(topic), stats.sum(TOPIC_PUT_SIZE, topic)))
         .collect();
-    let messages = rows.iter().map(|(topic, n)| (labels(topic), *n)).collect();
+    let message_rows = message_counts
+        .iter()
+        .map(|(topic, count)| (labels(topic), *count))
+        .collect();
 
     page.counters(
         "rocketmq_messages_in",
         "messages stored; message_type is the type that the topic declares",
-        messages,
+        message_rows,
     );
-    page.counters("rocketmq_throughput_in", "bytes of messages stored", bytes);
+    page.counters(
+        "rocketmq_throughput_in",
+        "bytes of messages stored",
+        byte_rows,
+    );
 }
 
 /// Adds the messages and bytes that were delivered, by topic and consumer group.
@@ -170,22 +183,25 @@ fn add_outbound_traffic(
         ]
     };
 
-    let rows = limit.cut("groups of topics", stats.sums(GROUP_GET_NUMS));
-    let bytes = rows
+    let message_counts = limit.cut("groups of topics", stats.sums(GROUP_GET_NUMS));
+    let byte_rows = message_counts
         .iter()
         .map(|(key, _)| (labels(key), stats.sum(GROUP_GET_SIZE, key)))
         .collect();
-    let messages = rows.iter().map(|(key, n)| (labels(key), *n)).collect();
+    let message_rows = message_counts
+        .iter()
+        .map(|(key, count)| (labels(key), *count))
+        .collect();
 
     page.counters(
         "rocketmq_messages_out",
         "messages delivered to consumers",
-        messages,
+        message_rows,
     );
     page.counters(
         "rocketmq_throughput_out",
         "bytes of messages delivered to consumers",
-        bytes,
+        byte_rows,
     );
 }
 
@@ -232,7 +248,10 @@ fn add_consumer_connections(
     limit: &mut MetricCardinalityLimit,
 ) {
     let groups = broker.clients.consumers.all();
-    let consumers = groups.iter().flat_map(|(group, members)| {
+
+    // Build one set of labels for each connection. Connections with equal labels are counted
+    // together below.
+    let labels_of_connections = groups.iter().flat_map(|(group, members)| {
         let mode = match members.consume_type() {
             ConsumeType::ConsumeActively => "pull",
             ConsumeType::ConsumePassively => "push",
@@ -244,11 +263,11 @@ fn add_consumer_connections(
             ("consume_mode", mode.to_owned()),
             ("is_system", is_system_group(group).to_string()),
         ];
-        members.members().into_iter().map(move |info| {
+        members.members().into_iter().map(move |member| {
             group_labels
                 .iter()
                 .cloned()
-                .chain(client_labels(&info))
+                .chain(client_labels(&member))
                 .collect()
         })
     });
@@ -256,18 +275,18 @@ fn add_consumer_connections(
     page.gauges(
         "rocketmq_consumer_connections",
         "consumer connections",
-        limit.cut("consumers", count_by_labels(consumers)),
+        limit.cut("consumers", count_by_labels(labels_of_connections)),
     );
 }
 
 /// Adds the backlog of each consumer group in each topic that it reads. May read from disk.
 fn add_backlogs(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCardinalityLimit) {
-    let pairs = limit.cut("backlogs", lag::pairs(broker));
-    let backlogs = lag::backlogs(broker, pairs);
+    let group_topic_pairs = limit.cut("backlogs", lag::pairs(broker));
+    let backlogs = lag::backlogs(broker, group_topic_pairs);
 
     // Builds the rows of one metric. A backlog for which `value` returns `None` is left out.
-    let rows = |value: fn(&ConsumerLag) -> Option<i64>| {
-        let row = |backlog: &ConsumerLag| {
+    let rows_of = |value: fn(&ConsumerLag) -> Option<i64>| {
+        let to_row = |backlog: &ConsumerLag| {
             let labels = vec![
                 ("consumer_group", backlog.group.clone()),
                 ("topic", backlog.topic.clone()),
@@ -279,41 +298,41 @@ fn add_backlogs(page: &mut MetricsPage, broker: &BrokerState, limit: &mut Metric
             ];
             Some((labels, value(backlog)?))
         };
-        backlogs.iter().filter_map(row).collect()
+        backlogs.iter().filter_map(to_row).collect()
     };
 
     page.gauges(
         "rocketmq_consumer_lag_messages",
         "messages that a group has not acknowledged",
-        rows(|b| Some(b.ready_message_count + b.in_flight_message_count)),
+        rows_of(|backlog| Some(backlog.ready_message_count + backlog.in_flight_message_count)),
     );
     page.gauges(
         "rocketmq_consumer_lag_latency_milliseconds",
         "age of the oldest message that a group has not acknowledged; 0 if there is none",
-        rows(|b| b.oldest_unacked_age_ms),
+        rows_of(|backlog| backlog.oldest_unacked_age_ms),
     );
 
     page.gauges(
         "rocketmq_consumer_committed_offset",
         "sum of the offsets that a group has committed; its rate of change is the consumption rate",
-        rows(|b| b.committed_offset_sum),
+        rows_of(|backlog| backlog.committed_offset_sum),
     );
 
     page.gauges(
         "rocketmq_consumer_ready_messages",
         "messages that have not been delivered to a group yet",
-        rows(|b| Some(b.ready_message_count)),
+        rows_of(|backlog| Some(backlog.ready_message_count)),
     );
     page.gauges(
         "rocketmq_consumer_queueing_latency_milliseconds",
         "age of the oldest message that has not been delivered to a group yet; 0 if there is none",
-        rows(|b| b.oldest_unread_age_ms),
+        rows_of(|backlog| backlog.oldest_unread_age_ms),
     );
 
     page.gauges(
         "rocketmq_consumer_inflight_messages",
         "messages that were delivered to a group but are not acknowledged yet",
-        rows(|b| Some(b.in_flight_message_count)),
+        rows_of(|backlog| Some(backlog.in_flight_message_count)),
     );
 }
 
@@ -341,6 +360,8 @@ fn add_dead_letters(
     );
 }
 
+/// Adds the metrics of the store: the used disk space, how far flushing and dispatching are behind,
+/// and the age of the oldest message.
 fn add_storage(page: &mut MetricsPage, broker: &BrokerState) {
     let stats = broker.store.stats();
     let labels = || {
@@ -349,23 +370,23 @@ fn add_storage(page: &mut MetricsPage, broker: &BrokerState) {
             ("storage_medium", "disk".to_owned()),
         ]
     };
-    let bytes = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+    let to_i64 = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
 
     for (name, help, value) in [
         (
             "rocketmq_storage_size_bytes",
             "used bytes of the disk that holds the log, including files of other programs",
-            bytes(stats.disk_total_bytes - stats.disk_free_bytes.min(stats.disk_total_bytes)),
+            to_i64(stats.disk_total_bytes.saturating_sub(stats.disk_free_bytes)),
         ),
         (
             "rocketmq_storage_flush_behind_bytes",
             "bytes written to the log but not yet flushed to disk",
-            bytes(stats.unflushed_bytes),
+            to_i64(stats.unflushed_bytes),
         ),
         (
             "rocketmq_storage_dispatch_behind_bytes",
             "bytes written to the log but not yet dispatched to their queues",
-            bytes(stats.dispatch_behind_bytes),
+            to_i64(stats.dispatch_behind_bytes),
         ),
     ] {
         page.gauges(name, help, vec![(labels(), value)]);
@@ -377,12 +398,12 @@ fn add_storage(page: &mut MetricsPage, broker: &BrokerState) {
         .earliest_message_time()
         .ok()
         .filter(|time_ms| *time_ms > 0);
-    let age = oldest_store_time_ms
+    let age_row = oldest_store_time_ms
         .map(|time_ms| (labels(), (broker.node.clock.now_ms() - time_ms).max(0)));
     page.gauges(
         "rocketmq_storage_message_reserve_time_milliseconds",
         "age of the oldest message",
-        age.into_iter().collect(),
+        age_row.into_iter().collect(),
     );
 }
 
@@ -404,10 +425,10 @@ fn add_delayed_messages(
         timer_lag_seconds * 1000,
     );
 
-    let table = broker.metadata.topics.table();
+    let topics = broker.metadata.topics.table();
     let timer_rows = broker
         .timers
-        .waiting(table.iter().map(|topic| topic.name()))
+        .waiting(topics.iter().map(|topic| topic.name()))
         .unwrap_or_default()
         .into_iter()
         .map(|(topic, count)| (vec![("topic", topic.to_owned())], count));
@@ -417,9 +438,11 @@ fn add_delayed_messages(
         limit.cut("topics with timers", timer_rows.collect()),
     );
 
-    // Count the waiting messages of each delay level, and find the largest lag among the timers and
-    // all levels. A level lags by the time for which its next message is overdue. After a failed
-    // read, the largest lag is unknown (`None`) and is not reported.
+    // Count the waiting messages of each delay level. A level's lag is the time by which its next
+    // message is overdue.
+    //
+    // `max_lag_seconds` becomes the largest lag of the timers and of all levels. If a level's next
+    // message cannot be read, the largest lag is unknown (`None`) and is not reported.
     let mut max_lag_seconds = Some(timer_lag_seconds);
     let mut level_rows = Vec::new();
     let now = broker.node.clock.now_ms();
@@ -434,7 +457,7 @@ fn add_delayed_messages(
                 let due_ms = store_time_ms + broker.schedule.levels().delay_ms(level);
                 max_lag_seconds = max_lag_seconds.map(|lag| lag.max((now - due_ms) / 1000));
             }
-            Ok(None) => {}
+            Ok(None) => {} // The level has no next message.
             Err(_) => max_lag_seconds = None,
         }
     }

@@ -180,46 +180,59 @@ impl UnackedPopCheckpoints {
     }
 }
 
-/// Redelivers the unacknowledged messages of all expired checkpoints. Does nothing if Apache's
-/// broker never used this store.
+/// Redelivers the messages that were popped from Apache's broker and not acknowledged in time. That
+/// broker records each popped batch as a checkpoint in the revive topic.
+///
+/// Does nothing if the revive topic does not exist, which means that Apache's broker never used
+/// this store.
 pub(super) fn redeliver_expired(broker: &Arc<BrokerState>, signal: &ServiceWakeupSignal) {
     let cluster = &broker.node.settings.raw_config.broker_cluster_name;
-    let name = format!("{REVIVE_TOPIC_PREFIX}{cluster}");
-    let Some(topic) = broker.metadata.topics.get(&name) else {
+    let revive_topic_name = format!("{REVIVE_TOPIC_PREFIX}{cluster}");
+    let Some(revive_topic) = broker.metadata.topics.get(&revive_topic_name) else {
         return;
     };
 
-    // A checkpoint is settled once all its acknowledgements have entered the revive topic. They
-    // arrive as timer messages, so the clock proves that only while the timers are current.
-    // Otherwise the clock settles no checkpoint. A few unindexed timer messages are just new
-    // arrivals, not lag.
+    // A checkpoint is settled once all its acknowledgements have entered the revive topic.
+    // Acknowledgements travel there as timer messages. So if timer delivery is current, every
+    // checkpoint that expired more than `ACK_GRACE_MS` ago is settled. If timer delivery lags, the
+    // clock proves nothing.
     let now = broker.node.clock.now_ms();
     let (lag_seconds, unindexed_count) = broker.timers.delivery_lag();
-    let is_index_open = broker.timers.undelivered().is_some();
+    let is_timer_index_open = broker.timers.undelivered().is_some();
+
+    // A few unindexed timer messages are just new arrivals, and do not count as lag.
     let are_timers_current =
-        is_index_open && lag_seconds == 0 && unindexed_count < MAX_UNINDEXED_TIMERS;
+        is_timer_index_open && lag_seconds == 0 && unindexed_count < MAX_UNINDEXED_TIMERS;
     let settled_by_clock = if are_timers_current {
         now - ACK_GRACE_MS
     } else {
         i64::MIN
     };
 
-    for queue_id in 0..topic.config.read_queue_nums {
+    for queue_id in 0..revive_topic.config.read_queue_nums {
         if signal.is_stopped() {
             return;
         }
-        if let Err(error) = redeliver_from_queue(broker, &name, queue_id, settled_by_clock, signal)
-        {
+        if let Err(error) = redeliver_from_queue(
+            broker,
+            &revive_topic_name,
+            queue_id,
+            settled_by_clock,
+            signal,
+        ) {
             tracing::warn!(%error, "cannot yet redeliver messages that were popped from another broker; will try again");
         }
     }
 }
 
-/// Reads one queue of the revive topic, redelivers the unacknowledged messages of its settled
-/// checkpoints, and commits the progress.
+/// Reads one queue of the revive topic, redelivers the unacknowledged messages of each settled
+/// checkpoint, and commits how far the queue was processed.
 ///
-/// A checkpoint is settled once all its acknowledgements have been read. When the queue is read to
-/// its end, that is assumed for the batches that expired before the time `settled_by_clock`.
+/// A checkpoint records a popped batch of messages. It is settled once all acknowledgements for
+/// that batch have been read.
+///
+/// `settled_by_clock` is a time in ms. For checkpoints that expired before this time, all
+/// acknowledgements are known to be in the revive topic already.
 fn redeliver_from_queue(
     broker: &Arc<BrokerState>,
     topic: &str,
@@ -229,19 +242,21 @@ fn redeliver_from_queue(
 ) -> Result<(), PutError> {
     let store = &broker.store;
     let offsets = &broker.metadata.offsets;
-    let (min, max) = store.offset_range(topic, queue_id)?;
+    let (min_offset, max_offset) = store.offset_range(topic, queue_id)?;
     let last_processed = offsets.query(GROUP, topic, queue_id);
-    let mut next = last_processed.map_or(0, |offset| offset + 1).max(min);
-    let mut committed_resume_offset = next;
+    let mut next_offset = last_processed
+        .map_or(0, |offset| offset + 1)
+        .max(min_offset);
+    let mut committed_resume_offset = next_offset;
 
-    let mut pending = UnackedPopCheckpoints::default();
-    while next < max && !signal.is_stopped() {
-        let units = store.query_consume_queue(topic, queue_id, next, RECORDS_PER_READ)?;
+    let mut pending_checkpoints = UnackedPopCheckpoints::default();
+    while next_offset < max_offset && !signal.is_stopped() {
+        let units = store.query_consume_queue(topic, queue_id, next_offset, RECORDS_PER_READ)?;
         if units.is_empty() {
             break;
         }
 
-        for (offset, (position, ..)) in (next..).zip(&units) {
+        for (offset, (position, ..)) in (next_offset..).zip(&units) {
             let bytes = match u64::try_from(*position) {
                 Ok(phy_offset) => store.record_at_known(phy_offset)?,
                 Err(_) => None,
@@ -249,10 +264,14 @@ fn redeliver_from_queue(
             let record = bytes
                 .as_deref()
                 .and_then(|bytes| MessageRecordView::parse(bytes).ok());
-            let is_readable = record.is_some_and(|record| {
-                let tag = record.property(property::TAGS).unwrap_or_default();
-                pending.add(offset, tag, record.body)
-            });
+            let is_readable = match record {
+                Some(record) => {
+                    let tag = record.property(property::TAGS).unwrap_or_default();
+                    // `add` returns false if it cannot parse the body.
+                    pending_checkpoints.add(offset, tag, record.body)
+                }
+                None => false,
+            };
             if !is_readable {
                 tracing::warn!(
                     topic,
@@ -262,23 +281,24 @@ fn redeliver_from_queue(
                 );
             }
         }
-        next += i64::try_from(units.len()).unwrap_or(i64::MAX);
+        next_offset += i64::try_from(units.len()).unwrap_or(i64::MAX);
 
-        // Records arrive in expiry order, so a batch that expired well before the latest one is
-        // settled. The clock applies only at the end of the queue, because unread records may be
-        // acknowledgements.
-        let settled_by_records = pending.latest_revive_time_ms - ACK_GRACE_MS;
-        let cutoff = if next < max {
+        // Checkpoints that expired before `cutoff` are settled. Records arrive in the order of
+        // their expiry, so a checkpoint is settled if it expired well before the latest checkpoint
+        // read. `settled_by_clock` applies only at the end of the queue, because until then the
+        // unread records may include acknowledgements.
+        let settled_by_records = pending_checkpoints.latest_revive_time_ms - ACK_GRACE_MS;
+        let cutoff = if next_offset < max_offset {
             settled_by_records
         } else {
             settled_by_clock.max(settled_by_records)
         };
-        copy_to_retry_topics(broker, &pending.take_expired(cutoff), signal)?;
+        copy_to_retry_topics(broker, &pending_checkpoints.take_expired(cutoff), signal)?;
 
-        // The next call must read the first pending checkpoint again, so commit only up to it. The
-        // stored offset is that of the last processed record.
-        let first_pending = pending.by_revive_offset.keys().next();
-        let resume_offset = first_pending.copied().unwrap_or(next);
+        // The next call must resume at the first pending checkpoint. The committed offset is that
+        // of the last processed record, so it is one less than the offset at which to resume.
+        let first_pending = pending_checkpoints.by_revive_offset.keys().next();
+        let resume_offset = first_pending.copied().unwrap_or(next_offset);
         if resume_offset > committed_resume_offset {
             offsets.commit(GROUP, topic, queue_id, resume_offset - 1);
             committed_resume_offset = resume_offset;
@@ -287,21 +307,24 @@ fn redeliver_from_queue(
     Ok(())
 }
 
-/// Copies the unacknowledged messages of expired batches to their retry topics, and waits until the
-/// copies are flushed.
+/// Copies the unacknowledged messages of expired checkpoints to their retry topics, and waits until
+/// the copies are flushed. `expired` holds each checkpoint's key, with the queue offsets of its
+/// unacknowledged messages.
 ///
-/// After an error all messages are copied again later, which creates duplicates. This function
-/// therefore waits while the store is merely busy, and skips messages that can never be stored.
+/// If this function fails, the next attempt copies all messages again, which creates duplicates. So
+/// it avoids failing: it waits while the store is busy, and skips messages that can never be
+/// stored.
 fn copy_to_retry_topics(
     broker: &Arc<BrokerState>,
     expired: &[(PopCheckpointKey, Vec<i64>)],
     signal: &ServiceWakeupSignal,
 ) -> Result<(), PutError> {
+    // If this epoch changes, messages that were appended before the change may be lost.
     let epoch = broker.pending_send_acks.epoch();
 
-    // Check that all messages can be read before the first one is appended. Otherwise each attempt
-    // that fails at a read would leave duplicates of the messages before it. The records are read
-    // again below, because together they may not fit into memory.
+    // Check that all messages can be read before any copy is appended. Otherwise a read error would
+    // come after some copies were appended, and the next attempt would duplicate those copies. The
+    // records are not kept, because together they may not fit into memory.
     for (key, offsets) in expired {
         if broker.metadata.groups.find(&key.group).is_some() {
             for offset in offsets {
@@ -310,16 +333,16 @@ fn copy_to_retry_topics(
         }
     }
 
-    let mut log_end = 0;
+    let mut last_copy_end = 0;
     let mut copied_count = 0;
     for (key, offsets) in expired {
-        // Without the group, nobody will ever read the copy.
-        let Some(settings) = broker.metadata.groups.find(&key.group) else {
+        // If the consumer group was deleted, nobody would read the copies.
+        let Some(group_config) = broker.metadata.groups.find(&key.group) else {
             continue;
         };
         for offset in offsets {
-            if let Some(copy_end) = copy_message(broker, &settings, key, *offset, signal)? {
-                log_end = copy_end;
+            if let Some(copy_end) = copy_message(broker, &group_config, key, *offset, signal)? {
+                last_copy_end = copy_end;
                 copied_count += 1;
             }
         }
@@ -328,14 +351,14 @@ fn copy_to_retry_topics(
         return Ok(());
     }
 
-    // Keep waiting for the flush, unless the copies may be lost (the epoch has changed, or the
-    // store has failed) or the service is stopping.
-    while !(broker.wait_written(log_end, epoch)
-        && broker.store.wait_flushed(log_end, FLUSH_TIMEOUT))
+    // Wait until the copies are flushed. Give up if the service is stopping, or if the copies may
+    // be lost because the epoch has changed or the store has failed.
+    while !(broker.wait_written(last_copy_end, epoch)
+        && broker.store.wait_flushed(last_copy_end, FLUSH_TIMEOUT))
     {
-        let is_lost =
+        let may_be_lost =
             broker.pending_send_acks.epoch() != epoch || broker.store.poisoned().is_some();
-        if is_lost || signal.is_stopped() {
+        if may_be_lost || signal.is_stopped() {
             return Err(PutError::Busy("the log was not flushed"));
         }
     }
@@ -352,20 +375,29 @@ fn copy_to_retry_topics(
     Ok(())
 }
 
-/// Appends a copy of one message for redelivery. Returns the log position after the copy, or `None`
-/// if the message is gone or can never be stored.
+/// Appends a copy of an unacknowledged message, so that the message is delivered again. The message
+/// is at `offset` in the queue that `checkpoint_key` names.
+///
+/// Returns the log position after the copy. Returns `None` if the message is gone, or if the copy
+/// can never be stored.
 fn copy_message(
     broker: &Arc<BrokerState>,
-    settings: &SubscriptionGroupConfig,
-    key: &PopCheckpointKey,
+    group_config: &SubscriptionGroupConfig,
+    checkpoint_key: &PopCheckpointKey,
     offset: i64,
     signal: &ServiceWakeupSignal,
 ) -> Result<Option<u64>, PutError> {
-    let Some(bytes) = record_at(broker, &key.topic, key.queue_id, offset)? else {
+    let Some(bytes) = record_at(
+        broker,
+        &checkpoint_key.topic,
+        checkpoint_key.queue_id,
+        offset,
+    )?
+    else {
         tracing::warn!(
-            group = key.group,
-            topic = key.topic,
-            queue_id = key.queue_id,
+            group = checkpoint_key.group,
+            topic = checkpoint_key.topic,
+            queue_id = checkpoint_key.queue_id,
             offset,
             "a message that was not acknowledged is no longer in the log"
         );
@@ -376,8 +408,14 @@ fn copy_message(
     };
 
     let append_copy = || {
-        let source = (key.original_topic(), key.queue_id);
-        let target = redelivery_target(broker, settings, source, &record, key.pop_time)?;
+        let source_queue = (checkpoint_key.original_topic(), checkpoint_key.queue_id);
+        let target = redelivery_target(
+            broker,
+            group_config,
+            source_queue,
+            &record,
+            checkpoint_key.pop_time,
+        )?;
         append_inner(broker, &[target.copy_of(&record)])
     };
 
@@ -385,7 +423,8 @@ fn copy_message(
         match append_copy() {
             Ok(appended) => return Ok(Some(appended.end_phy_offset)),
             Err(PutError::Busy(_)) if !signal.is_stopped() => {
-                // The store's buffers are full: let it write and flush them, and then try again.
+                // The store's buffers are full. Let the store write and flush them, and then try
+                // again.
                 broker.store.drive();
                 let written = broker.store.written_offset();
                 broker.store.wait_flushed(written, FLUSH_TIMEOUT);
@@ -398,9 +437,9 @@ fn copy_message(
             ) => {
                 // These errors are permanent, so skip the message.
                 tracing::error!(
-                    group = key.group,
-                    topic = key.topic,
-                    queue_id = key.queue_id,
+                    group = checkpoint_key.group,
+                    topic = checkpoint_key.topic,
+                    queue_id = checkpoint_key.queue_id,
                     offset,
                     %error,
                     "a message that was not acknowledged cannot be handed out again"

@@ -118,7 +118,8 @@ pub(crate) enum PopAckOutcome {
     NotHeld,
 }
 
-/// Ends the leases of consumed messages. Calls `on_outcome` for each message, in order.
+/// Ends the leases of consumed messages. `lite_topic` is set if they were popped from a lite topic.
+/// Calls `on_outcome` for each message, in order.
 pub(crate) fn acknowledge_all(
     broker: &BrokerState,
     request: &Authorized<ConsumeAuthorizationRequest<'_>>,
@@ -138,12 +139,13 @@ pub(crate) fn acknowledge_all(
         );
     }
 
-    // Each message of a lite topic needs its own lookup of the batch.
+    // The receipt handle of a lite topic's message does not identify the message's batch. So look
+    // up the batch of each message, and release the messages one by one.
     for message in messages {
-        let (queue, message) = locate(broker, request, lite_topic, *message);
+        let (lite_queue_name, message) = locate(broker, request, lite_topic, *message);
         release(
             broker,
-            (group, &queue),
+            (group, &lite_queue_name),
             &[message],
             encoder,
             &mut on_outcome,
@@ -193,9 +195,9 @@ fn release(
             .as_mut()
             .and_then(|lease_queues| lease_queues.queues.get_mut(&queue))
         else {
-            // The queue has no leases. A lite topic's entry is removed after its last
-            // acknowledgement, so there the committed offset tells whether the message was
-            // acknowledged before. In any other topic, the handle is stale.
+            // The queue has no leases. For an ordinary topic, this means that the receipt handle is
+            // stale. A lite topic, however, leaves the lease table after its last acknowledgement.
+            // So its committed offset has to tell whether the message was acknowledged before.
             let offsets = &broker.metadata.offsets;
             let committed = if is_lite {
                 offsets.query(group, topic, 0)
@@ -211,8 +213,8 @@ fn release(
             continue;
         };
 
-        // `release` only computes a change, with one bit for the message in its batch. Collect the
-        // bits, and apply them as one change.
+        // `leases.release` does not modify `leases`. It returns a change whose bit mask identifies
+        // the message within its batch. Combine these masks, and apply them as one change.
         let mut released_bits = 0;
         for message in same_batch {
             on_outcome(match leases.release(batch, message.offset) {
@@ -237,8 +239,8 @@ fn release(
         encoder.push(group, topic, queue, &change);
         commit(broker, group, topic, queue, leases);
 
-        // Once no consumer holds messages of an ordered queue, the next consumer may pop from it
-        // and must be woken. A lite topic that has no messages left needs no wake-up.
+        // An ordered queue is blocked while any of its messages is on lease. Once the queue is
+        // unblocked, waiting consumers must be woken, unless it belongs to a drained lite topic.
         let is_drained = is_lite
             && leases.batch_count() == 0
             && leases.next_pop_offset() >= broker.store.max_offset(topic, 0);
@@ -334,8 +336,10 @@ pub(crate) fn position_if_held(
 }
 
 /// Renews the leases of a batch's unacknowledged messages for `invisible_ms` from now. Their
-/// handles stay valid. `holder` is set if further renewals will follow. Returns false if no message
-/// of the batch is still on lease.
+/// receipt handles stay valid.
+///
+/// `holder` is the consumer for which the broker will keep renewing the leases, if there is one.
+/// Returns false if no message of the batch is still on lease.
 pub(crate) fn renew(
     broker: &BrokerState,
     group: &str,
@@ -355,15 +359,15 @@ pub(crate) fn renew(
         return false;
     };
 
-    let until = broker.node.clock.now_ms().saturating_add(invisible_ms);
-    let Some(change) = leases.renew(batch, until, holder) else {
+    let invisible_until_ms = broker.node.clock.now_ms().saturating_add(invisible_ms);
+    let Some(change) = leases.renew(batch, invisible_until_ms, holder) else {
         return false;
     };
     leases.apply(&change);
     encoder.push(group, topic, queue, &change);
     drop(lease_queues);
 
-    broker.pop_leases.schedule_expiry(until);
+    broker.pop_leases.schedule_expiry(invisible_until_ms);
     true
 }
 

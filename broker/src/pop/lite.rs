@@ -51,12 +51,13 @@ impl Drop for LitePopWakeGuard<'_> {
     }
 }
 
-/// Pops messages from the lite topics in the client's ready list, one batch from each. Reads from
-/// disk only if `may_block` is set.
+/// Pops one batch from each lite topic in the client's *ready list*, which holds the lite topics
+/// that may have messages for the client. Reads from disk only if `may_block` is set.
 ///
-/// The ready list is served in rounds, and examining a lite topic removes it from the list. A lite
-/// topic that cannot be served now is therefore returned: to the current round if the next attempt
-/// can serve it, and otherwise to the next round, so that the other lite topics go first.
+/// The ready list is served in rounds. Examining a lite topic removes it from the list, so a lite
+/// topic that cannot be served now has to be put back:
+/// - If the next attempt can serve the lite topic, it goes back into the current round.
+/// - Otherwise it goes into the next round, so that the other lite topics come first.
 pub(super) fn attempt(
     broker: &BrokerState,
     (request, client): (&ValidatedPopRequest, &LitePopClient),
@@ -65,12 +66,13 @@ pub(super) fn attempt(
     may_block: bool,
 ) -> PopAttemptOutcome {
     let subscriptions = &broker.lite_subscriptions;
-    let key = client.key(request);
+    let client_key = client.key(request);
     let attempt_id = request.order_attempt_id.as_deref().unwrap_or_default();
 
-    // At the first pop of a wildcard group, a scan fills the ready list. The scan needs the disk.
+    // A wildcard group subscribes to all lite topics. At the first pop of such a group, a scan for
+    // lite topics with a backlog fills the ready list. The scan reads from disk.
     let needs_scan = subscriptions.begin_pop(
-        key,
+        client_key,
         client.user.as_deref(),
         client.subscribes_all_lite_topics,
         attempt_id,
@@ -78,7 +80,7 @@ pub(super) fn attempt(
     );
     match needs_scan {
         Ok(false) => {}
-        Ok(true) if may_block => mark_backlogs_ready(broker, key),
+        Ok(true) if may_block => mark_backlogs_ready(broker, client_key),
         Ok(true) => return PopAttemptOutcome::NeedsDisk(QUEUE),
         Err(exceeded) => return PopAttemptOutcome::Refused(exceeded.into()),
     }
@@ -87,30 +89,40 @@ pub(super) fn attempt(
     let mut durability = DurabilityRequirement::nothing(broker);
     let mut served_topics = Vec::new();
     let mut topics_over_offset_limit = Vec::new();
-    // The result if no lite topic has messages. If the loop stops at its limit, more are ready.
+
+    // The outcome to return if the loop pops no messages. It starts as `TryAgain`, which is right
+    // if the loop reaches `MAX_EXAMINED` while more lite topics are ready.
     let mut outcome_if_empty = PopAttemptOutcome::TryAgain;
-    let defer_to_next_round = |name: &str| {
-        subscriptions.mark_ready(key.parent_topic, key.group, name, &broker.suspended_polls)
+
+    let defer_to_next_round = |lite_topic: &str| {
+        subscriptions.mark_ready(
+            client_key.parent_topic,
+            client_key.group,
+            lite_topic,
+            &broker.suspended_polls,
+        )
     };
 
     for _ in 0..MAX_EXAMINED {
         if builder.is_full() {
             break;
         }
-        let Some(name) = subscriptions.take_ready(key) else {
+        let Some(lite_topic) = subscriptions.take_ready(client_key) else {
             outcome_if_empty = PopAttemptOutcome::NoMessages;
             break;
         };
         // Skip a lite topic that this attempt has already served, because a second pop with the
-        // same attempt id would redeliver its batch. The lite topic becomes ready again when its
-        // lease ends.
-        if served_topics.contains(&name) {
+        // same attempt id would redeliver the same batch. The lite topic becomes ready again when
+        // the batch's lease ends.
+        if served_topics.contains(&lite_topic) {
             continue;
         }
 
-        let queue = lite::queue_name(key.parent_topic, &name);
-        if let Err(error) = check_room(broker, key.group, &queue) {
-            topics_over_offset_limit.push((name, error));
+        // Set a lite topic aside if the group needs a new consumer offset for it, but the limit on
+        // consumer offsets is reached.
+        let queue = lite::queue_name(client_key.parent_topic, &lite_topic);
+        if let Err(error) = check_room(broker, client_key.group, &queue) {
+            topics_over_offset_limit.push((lite_topic, error));
             continue;
         }
 
@@ -118,20 +130,20 @@ pub(super) fn attempt(
         match pop_queue(&mut builder, &queue, lease_topic, may_block) {
             Ok(Some(lease_record_end)) => {
                 durability.end_phy_offset = lease_record_end;
-                served_topics.push(name);
+                served_topics.push(lite_topic);
             }
             // No message is available, so the lite topic stays out of the ready list.
             Ok(None) => builder.records.truncate(records_start),
             Err(outcome) => {
                 builder.records.truncate(records_start);
                 if matches!(outcome, PopAttemptOutcome::Refused(_)) {
-                    // The refusal may persist, for example for a dead letter on a full disk, and
-                    // must not hold up the other lite topics.
-                    defer_to_next_round(&name);
+                    // The refusal may persist, for example if a dead letter cannot be stored on a
+                    // full disk. So let the other lite topics go first.
+                    defer_to_next_round(&lite_topic);
                 } else {
-                    // The next attempt, with the disk or more memory if needed, can serve this
-                    // lite topic. So it returns to the current round.
-                    subscriptions.put_back(key, name);
+                    // The next attempt can serve this lite topic, if necessary by reading from disk
+                    // or with more memory. So put the lite topic back into the current round.
+                    subscriptions.put_back(client_key, lite_topic);
                 }
                 outcome_if_empty = outcome;
                 break;
@@ -139,11 +151,11 @@ pub(super) fn attempt(
         }
     }
 
-    // The lite topics for which the group may not add an offset were kept out of the ready list
-    // until now, or the loop above would have taken them again. Their error is reported unless the
-    // attempt has messages or has stopped at another obstacle.
-    for (name, error) in topics_over_offset_limit {
-        defer_to_next_round(&name);
+    // Put the lite topics that were set aside back on the ready list. Doing so inside the loop
+    // would have made the loop take them again. The error about the offset limit is reported only
+    // if the attempt has popped no messages and has met no other obstacle.
+    for (lite_topic, error) in topics_over_offset_limit {
+        defer_to_next_round(&lite_topic);
         if matches!(
             outcome_if_empty,
             PopAttemptOutcome::NoMessages | PopAttemptOutcome::TryAgain
@@ -155,7 +167,7 @@ pub(super) fn attempt(
     if served_topics.is_empty() {
         return outcome_if_empty;
     }
-    subscriptions.note_delivery(key, attempt_id, served_topics);
+    subscriptions.note_delivery(client_key, attempt_id, served_topics);
     builder.deliver(durability)
 }
 
@@ -198,9 +210,10 @@ fn mark_backlogs_ready(
     }
 }
 
-/// Pops one batch from the queue of a lite topic into `builder`. Returns the log position after its
-/// lease record, or `None` if no message is available. After an error, the caller must return the
-/// lite topic to the ready list.
+/// Pops one batch from `queue`, the queue of a lite topic, into `builder`. Returns the log position
+/// after the batch's lease record, or `None` if no message is available.
+///
+/// After an error, the caller must put the lite topic back on the client's ready list.
 fn pop_queue(
     builder: &mut PopResultBuilder<'_>,
     queue: &str,
@@ -210,27 +223,30 @@ fn pop_queue(
     let broker = builder.broker;
     let group = &*builder.request.group;
 
-    // Do not create an entry in the lease table if there is nothing to deliver or to redeliver.
-    let committed = broker.metadata.offsets.query(group, queue, 0);
-    let is_caught_up = committed.unwrap_or(0) >= broker.store.max_offset(queue, 0);
+    // Return before the lease table gets an entry for this queue if there is nothing to deliver
+    // (the group has caught up) and nothing to redeliver (the group has no leases). A lite topic
+    // has only queue 0.
+    let committed_offset = broker.metadata.offsets.query(group, queue, 0);
+    let is_caught_up = committed_offset.unwrap_or(0) >= broker.store.max_offset(queue, 0);
     if is_caught_up && broker.pop_leases.find(group, queue).is_none() {
         return Ok(None);
     }
 
-    // Bring the leases in line with offset resets and commits.
+    // Bring the leases in line with the group's consumer offset, which may have been reset or
+    // committed since the last pop.
     let topic_leases = broker.pop_leases.open(group, queue);
     let mut lease_queues = topic_leases.lock().ok_or(PopAttemptOutcome::TryAgain)?;
-    let (reset, committed) = broker.metadata.offsets.position(group, queue, 0);
-    let committed = committed.unwrap_or(0);
+    let (reset_offset, committed_offset) = broker.metadata.offsets.position(group, queue, 0);
+    let committed_offset = committed_offset.unwrap_or(0);
     let entry = lease_queues.queues.entry(QUEUE);
-    let leases = entry.or_insert_with(|| QueuePopLeases::new(committed));
-    if let Some(next) = reset {
-        // Always log the restart, because the log may have leases of this queue that are no longer
-        // in memory.
-        leases::log_restart(broker, group, queue, (QUEUE, leases), next);
+    let leases = entry.or_insert_with(|| QueuePopLeases::new(committed_offset));
+    if let Some(restart_offset) = reset_offset {
+        // A reset restarts the queue's leases at the new offset. Log the restart even if it changes
+        // nothing in memory, because the log may still have older leases of this queue.
+        leases::log_restart(broker, group, queue, (QUEUE, leases), restart_offset);
     }
-    if committed > leases.committable_offset() {
-        leases.skip_to(committed);
+    if committed_offset > leases.committable_offset() {
+        leases.skip_to(committed_offset);
     }
 
     let pop = SingleQueuePopContext {
@@ -243,7 +259,8 @@ fn pop_queue(
     };
     let leased = pop.run(lease_queues);
 
-    // Without a new lease, the entry that was opened above may be unused.
+    // If no message was leased, the lease table's entry for this queue may be empty. Remove it
+    // then.
     if !matches!(leased, Ok(Some(_))) {
         broker.pop_leases.remove_if_idle(&topic_leases);
     }

@@ -33,9 +33,12 @@ pub(crate) struct LiteConsumerGroupLag {
 }
 
 impl LiteConsumerGroupLag {
-    /// Computes the lag of a group; `None` unless it is bound to a parent topic. The rankings have
-    /// at least `ranking_len` rows, if that many lite topics have lag. Each row needs one message
-    /// to be read, so this may block.
+    /// Computes the lag of a consumer group in its lite topics. Returns `None` if the group is not
+    /// bound to a parent topic.
+    ///
+    /// The result ranks the lite topics in two ways: by the number of unacknowledged messages, and
+    /// by the age of the oldest such message. Each ranking has at least `ranking_len` rows, if that
+    /// many lite topics have lag. One message is read for each row, so this may block.
     pub(crate) fn of(broker: &BrokerState, group: &str, ranking_len: usize) -> Option<Self> {
         let settings = broker.metadata.groups.find(group)?;
         let attributes = LiteGroupAttributes::of(&settings.attributes)?;
@@ -44,71 +47,76 @@ impl LiteConsumerGroupLag {
             ..Self::default()
         };
 
-        // Sum up the lag, and choose the candidates for the rankings without reading any message:
-        // the lite topics with the largest lag, and those whose last message is oldest.
+        // Sum up the lag, and choose the candidates for the rankings without reading any message.
+        // `most_lagging` keeps the lite topics with the largest lag. `longest_idle` keeps the lite
+        // topics whose last message is oldest.
         let ranking_len = ranking_len.max(MIN_RANKED);
-        let mut largest = BinaryHeap::new();
-        let mut idlest = BinaryHeap::new();
-        for (queue, info) in broker
+        let mut most_lagging = BinaryHeap::new();
+        let mut longest_idle = BinaryHeap::new();
+        for (queue_name, info) in broker
             .store
             .light_queue_pages(attributes.parent_topic)
             .flatten()
         {
-            let first_unacked = first_unacknowledged(broker, group, &attributes, &queue, info);
+            let first_unacked = first_unacknowledged(broker, group, &attributes, &queue_name, info);
             let Some(first_offset) =
                 first_unacked.filter(|first_offset| *first_offset < info.max_offset)
             else {
                 continue;
             };
 
-            let count = info.max_offset - first_offset;
-            lag.unacked_message_count += count;
-            lag.in_flight_message_count += in_flight(broker, group, &queue).min(count);
-            let candidate = (queue, first_offset, count);
-            keep_smallest(&mut largest, ranking_len, Reverse(count), &candidate);
+            let lag_count = info.max_offset - first_offset;
+            lag.unacked_message_count += lag_count;
+            lag.in_flight_message_count += in_flight(broker, group, &queue_name).min(lag_count);
+            let candidate = (queue_name, first_offset, lag_count);
             keep_smallest(
-                &mut idlest,
+                &mut most_lagging,
+                ranking_len,
+                Reverse(lag_count),
+                &candidate,
+            );
+            keep_smallest(
+                &mut longest_idle,
                 ranking_len,
                 info.last_store_timestamp,
                 &candidate,
             );
         }
 
-        // Read the time of the first unacknowledged message of each candidate.
-        let mut describe = |(queue, first_offset, lag_count): (String, i64, i64)| {
+        // `to_row` turns a candidate into a row of a ranking. It reads the store time of the
+        // candidate's first unacknowledged message.
+        let mut to_row = |(queue_name, first_offset, lag_count): (String, i64, i64)| {
             let store_time = broker
                 .store
-                .store_time_at(&queue, 0, first_offset)
+                .store_time_at(&queue_name, 0, first_offset)
                 .unwrap_or_else(|error| {
                     lag.failed_read = Some(error);
                     None
                 });
             LiteLagInfo {
-                lite_topic: parse_queue_name(&queue).map_or("", |(_, name)| name).into(),
+                lite_topic: parse_queue_name(&queue_name)
+                    .map_or("", |(_, name)| name)
+                    .into(),
                 lag_count,
                 earliest_unconsumed_timestamp: store_time.unwrap_or(-1),
             }
         };
-        let by_count: Vec<_> = largest
+        let by_count: Vec<_> = most_lagging
             .into_sorted_vec()
             .into_iter()
-            .map(|(_, candidate)| describe(candidate))
+            .map(|(_, candidate)| to_row(candidate))
             .collect();
-        let mut by_age: Vec<_> = idlest
+        let mut by_age: Vec<_> = longest_idle
             .into_iter()
-            .map(|(_, candidate)| describe(candidate))
+            .map(|(_, candidate)| to_row(candidate))
             .collect();
 
-        // The ranking by age has both kinds of candidates, each once, except those whose time is
-        // unknown.
+        // Rank by age the candidates from both heaps. Leave out rows whose store time is unknown,
+        // and remove duplicates.
         by_age.extend_from_slice(&by_count);
-        by_age.retain(|candidate| candidate.earliest_unconsumed_timestamp > 0);
-        by_age.sort_by_cached_key(|candidate| {
-            (
-                candidate.earliest_unconsumed_timestamp,
-                candidate.lite_topic.clone(),
-            )
-        });
+        by_age.retain(|row| row.earliest_unconsumed_timestamp > 0);
+        by_age
+            .sort_by_cached_key(|row| (row.earliest_unconsumed_timestamp, row.lite_topic.clone()));
         by_age.dedup();
 
         lag.top_lite_topics_by_count = by_count;

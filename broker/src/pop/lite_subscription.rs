@@ -37,20 +37,21 @@ impl From<LiteQuotaExceeded> for RequestError {
     }
 }
 
-/// Applies a subscription change, and waits until it is stored as durably as a message. Blocks.
+/// Applies a client's change of its subscriptions to lite topics, and blocks until the change is
+/// stored as durably as a message.
 ///
-/// From now on, notices for the client go to the connection with the id `connection`, unless that
-/// is 0.
+/// From now on, the client's eviction notices go to the connection `connection_id`. An id of 0
+/// leaves their destination unchanged.
 pub(crate) fn change_subscriptions(
     broker: &Arc<BrokerState>,
     principal: &Principal,
     change: &LiteSubscriptionChange,
-    connection: u64,
+    connection_id: u64,
 ) -> Result<(), RequestError> {
     use LiteSubscriptionAction::{CompleteAdd, PartialAdd, PartialRemove};
     let config = broker.node.config();
     let action = change.action;
-    let key = LiteClientKey {
+    let client_key = LiteClientKey {
         parent_topic: &change.topic,
         group: &change.group,
         client_id: &change.client_id,
@@ -59,15 +60,15 @@ pub(crate) fn change_subscriptions(
     let code = request_code::LITE_SUBSCRIPTION_CTL;
     let request = principal.authorize(ConsumeAuthorizationRequest::new(
         code,
-        key.group,
-        key.parent_topic,
+        client_key.group,
+        client_key.parent_topic,
     ))?;
     pop_request::on_master(broker)?;
 
-    // `attributes` is an error unless the group is bound to the topic. Only an addition fails
-    // because of that; a removal is still allowed.
-    let settings = broker.metadata.groups.find(key.group);
-    let attributes = pop_request::lite_attributes(settings.as_deref(), &request);
+    // `attributes` is an error if the group is not bound to the parent topic. That error matters
+    // only when subscriptions are added. Removing subscriptions is still allowed.
+    let group_config = broker.metadata.groups.find(client_key.group);
+    let attributes = pop_request::lite_attributes(group_config.as_deref(), &request);
 
     // A wildcard group gets all lite topics, so the names that its client lists are ignored.
     let no_names = BTreeSet::new();
@@ -80,7 +81,7 @@ pub(crate) fn change_subscriptions(
     };
 
     // Only an addition is subject to rules such as quotas.
-    let table = &broker.lite_subscriptions;
+    let subscriptions = &broker.lite_subscriptions;
     let rules = if is_adding {
         let attributes = check_addition(broker, &config, &request, change, &attributes, names)?;
         LiteSubscriptionRules {
@@ -89,8 +90,12 @@ pub(crate) fn change_subscriptions(
             broker_quota: usize::try_from(config.max_lite_subscription_count).unwrap_or(0),
             user: principal.user(),
         }
-    } else if table
-        .client(key.parent_topic, key.group, key.client_id)
+    } else if subscriptions
+        .client(
+            client_key.parent_topic,
+            client_key.group,
+            client_key.client_id,
+        )
         .is_some()
     {
         LiteSubscriptionRules::default()
@@ -99,38 +104,50 @@ pub(crate) fn change_subscriptions(
         return Ok(());
     };
 
-    // A partial change may reset offsets, which must not miss leases that are still being loaded.
+    // A partial change may reset offsets, and a reset ends the leases of its lite topic. Wait until
+    // all leases are loaded, so that the reset misses none.
     if matches!(action, PartialAdd | PartialRemove) {
         leases::block_until_loaded(broker)?;
     }
 
-    // Apply the change. The client then gets no messages until `resume`, so that its offsets can be
-    // reset first. `is_owner` tells whether a lite topic belongs to this broker group.
-    let parent = broker.metadata.topics.get(key.parent_topic);
-    let is_owner = |name: &str| {
-        let owner = parent
+    // Whether a lite topic belongs to this broker group.
+    let parent_topic = broker.metadata.topics.get(client_key.parent_topic);
+    let is_owned_here = |name: &str| {
+        let owner = parent_topic
             .as_ref()
             .and_then(|topic| topic.order_queues()?.owner(name));
         owner.is_none_or(|(group, _)| group == broker.node.name())
     };
-    let outcome = table.change(key, action, names, rules, is_owner, connection)?;
 
-    // The subscription has already changed, so the client must be resumed and the change stored
-    // even if a reset fails. That error is returned at the end.
-    let reset_result = reset_offsets(broker, key, change, attributes.ok(), &outcome);
-    table.resume(key, &broker.suspended_polls);
+    // Apply the change. This pauses delivery to the client until `resume` is called below, so that
+    // its offsets can be reset first.
+    let outcome = subscriptions.change(
+        client_key,
+        action,
+        names,
+        rules,
+        is_owned_here,
+        connection_id,
+    )?;
+
+    // The subscriptions have already changed. So even if an offset reset fails, delivery must
+    // resume and the change must be stored. The error of the reset is returned at the end.
+    let reset_result = reset_offsets(broker, client_key, change, attributes.ok(), &outcome);
+    subscriptions.resume(client_key, &broker.suspended_polls);
     for eviction in outcome.evictions {
-        notify_unsubscribe(broker, key.group, eviction);
+        notify_unsubscribe(broker, client_key.group, eviction);
     }
 
-    // Wait until the change is durable. A change without effect waits too, because it may be the
-    // retry of one that never became durable. Only an unchanged complete set, which clients resend
-    // periodically, skips the wait if no subscription is still unlogged.
+    // Wait until the change is durable. A request that changed nothing waits too, because it may be
+    // the retry of a change that never became durable. The exception is `CompleteAdd`, which
+    // clients repeat periodically: it need not wait if it changed nothing and all earlier
+    // subscription changes are in the state log.
     let must_persist = outcome.is_changed
         || action != CompleteAdd
         || broker.state_log.has_unlogged_subscriptions();
     if must_persist {
-        // An empty state change just logs what is pending, and waits for it.
+        // An empty state change appends the pending changes to the state log, and waits until they
+        // are durable.
         broker.change_state(|| Ok::<(), RequestError>(()))?;
     }
     reset_result
@@ -164,11 +181,12 @@ fn check_addition<'a>(
     Ok(attributes)
 }
 
-/// Performs the offset resets that a subscription change or the group's attributes call for.
-/// Attempts all of them, and returns the first error.
+/// Performs the offset resets that a subscription change requests, or that the group's attributes
+/// require for such a change. Attempts every reset, even after a failure, and returns the first
+/// error.
 fn reset_offsets(
     broker: &BrokerState,
-    key: LiteClientKey<'_>,
+    client_key: LiteClientKey<'_>,
     change: &LiteSubscriptionChange,
     attributes: Option<LiteGroupAttributes<'_>>,
     outcome: &LiteSubscriptionOutcome,
@@ -178,21 +196,24 @@ fn reset_offsets(
     let mut result = Ok(());
     match change.action {
         PartialAdd => {
-            // A lite topic that was taken over from another client is consumed from its beginning.
+            // An eviction means that this client has taken a lite topic over from another client.
+            // If the group asks for it, that topic is consumed from its beginning.
             if attributes.is_some_and(|group| group.resets_offset_on_takeover) {
                 for eviction in &outcome.evictions {
-                    result = result.and(seek(broker, key, &eviction.lite_topic, FROM_FIRST));
+                    result = result.and(seek(broker, client_key, &eviction.lite_topic, FROM_FIRST));
                 }
             }
+
+            // The request itself may say where to begin in the added lite topics.
             if let Some(option) = change.offset_option {
-                for name in &change.lite_topic_set {
-                    result = result.and(seek(broker, key, name, option));
+                for lite_topic in &change.lite_topic_set {
+                    result = result.and(seek(broker, client_key, lite_topic, option));
                 }
             }
         }
         PartialRemove if attributes.is_some_and(|group| group.resets_offset_on_unsubscribe) => {
-            for name in &outcome.unsubscribed_topics {
-                result = result.and(seek(broker, key, name, FROM_FIRST));
+            for lite_topic in &outcome.unsubscribed_topics {
+                result = result.and(seek(broker, client_key, lite_topic, FROM_FIRST));
             }
         }
         PartialRemove | CompleteAdd | CompleteRemove => {}
@@ -200,46 +221,60 @@ fn reset_offsets(
     result
 }
 
-/// Resets the group's offset in the lite topic `name` as `option` says, and ends its leases there.
-/// May read from disk.
+/// Resets the group's offset in `lite_topic` as `option` says, and ends the group's leases in that
+/// topic. May read from disk.
 fn seek(
     broker: &BrokerState,
-    key: LiteClientKey<'_>,
-    name: &str,
+    client_key: LiteClientKey<'_>,
+    lite_topic: &str,
     option: LiteOffsetOption,
 ) -> Result<(), RequestError> {
-    let store = &broker.store;
-    let queue = lite::queue_name(key.parent_topic, name);
-    let max = store.max_offset(&queue, 0);
+    /// A lite topic has a single queue.
+    const QUEUE_ID: i32 = 0;
 
-    let requested = match (option.kind, option.value) {
-        // The lite topic has no messages, so every option means offset 0, where the group begins
-        // anyway.
-        _ if max == 0 => return Ok(()),
+    let store = &broker.store;
+    let queue_name = lite::queue_name(client_key.parent_topic, lite_topic);
+    let max_offset = store.max_offset(&queue_name, QUEUE_ID);
+
+    // In an empty lite topic, every option means offset 0, where the group begins anyway.
+    if max_offset == 0 {
+        return Ok(());
+    }
+
+    let requested_offset = match (option.kind, option.value) {
         (LiteOffsetKind::Policy, LiteOffsetOption::POLICY_MIN) => 0,
-        (LiteOffsetKind::Policy, LiteOffsetOption::POLICY_MAX) => max,
+        (LiteOffsetKind::Policy, LiteOffsetOption::POLICY_MAX) => max_offset,
+        // Any other policy keeps the group's offset.
         (LiteOffsetKind::Policy, _) => return Ok(()),
         (LiteOffsetKind::Offset, offset) => offset,
-        (LiteOffsetKind::TailN, count) => max.saturating_sub(count),
+        (LiteOffsetKind::TailN, count) => max_offset.saturating_sub(count),
         (LiteOffsetKind::Timestamp, time) => {
-            store.offset_by_time(&queue, 0, time, BoundaryType::Lower)?
+            store.offset_by_time(&queue_name, QUEUE_ID, time, BoundaryType::Lower)?
         }
     };
 
-    let min = store.min_offset(&queue, 0);
-    let target = requested.max(min).min(max);
-    match super::lite::check_room(broker, key.group, &queue) {
-        // The group may not add another offset. It needs none here, because without an offset it
-        // begins at the first message.
-        Err(_) if target <= min => return Ok(()),
-        room => room?,
+    let min_offset = store.min_offset(&queue_name, QUEUE_ID);
+    let target_offset = requested_offset.max(min_offset).min(max_offset);
+
+    // The number of stored consumer offsets is limited. At the limit, a reset to the first message
+    // still succeeds without storing anything, because a group without an offset begins there.
+    let limit_check = super::lite::check_room(broker, client_key.group, &queue_name);
+    if limit_check.is_err() && target_offset <= min_offset {
+        return Ok(());
     }
+    limit_check?;
 
     broker
         .metadata
         .offsets
-        .assign_reset(key.group, &queue, 0, target);
-    leases::reset(broker, key.group, &queue, 0, target);
+        .assign_reset(client_key.group, &queue_name, QUEUE_ID, target_offset);
+    leases::reset(
+        broker,
+        client_key.group,
+        &queue_name,
+        QUEUE_ID,
+        target_offset,
+    );
     Ok(())
 }
 

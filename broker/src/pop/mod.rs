@@ -167,26 +167,29 @@ pub(crate) enum EmptyPopReason {
     Refused(RequestError),
 }
 
-/// Pops messages, or waits for them until the deadline. Ends early once `is_consumer_present`
-/// returns false, or if this broker is not the master.
+/// Pops messages. If there are none, waits for messages until `deadline`. Gives up early if
+/// `is_consumer_present` returns false, or if this broker is not the master.
 pub(crate) async fn pop(
     broker: &Arc<BrokerState>,
     request: &Arc<ValidatedPopRequest>,
     deadline: Instant,
     is_consumer_present: impl Fn() -> bool,
 ) -> Result<PopResult, EmptyPopReason> {
+    // For a client of lite topics, this guard wakes the client's next waiting pop when this pop
+    // ends.
     let _wake_guard = request
         .lite_client
         .as_ref()
         .map(|lite| LitePopWakeGuard(broker, lite.key(request)));
 
-    // `deadline` limits only the wait for new messages. The search for stored messages, including
-    // its waits for quotas and memory, may take until `search_until`.
-    let search_until = deadline.max(Instant::now() + MIN_SEARCH_TIME);
+    // `deadline` limits only the wait for new messages. The search for messages that are already
+    // stored gets at least `MIN_SEARCH_TIME`, which includes its waits for quotas and memory.
+    let search_deadline = deadline.max(Instant::now() + MIN_SEARCH_TIME);
 
-    quotas::wait_for_pop(broker, request.quotas(), search_until).await?;
+    quotas::wait_for_pop(broker, request.quotas(), search_deadline).await?;
 
-    // Register before the first attempt, so that a message that arrives during it wakes this pop.
+    // Register as a waiter before the first attempt, so that a message that arrives during the
+    // attempt wakes this pop.
     let mut waiter = register_waiter(broker, request).ok_or(EmptyPopReason::TooManyWaiting)?;
     let mut granted_memory = None;
     let mut quota_slots = None;
@@ -196,12 +199,13 @@ pub(crate) async fn pop(
         if !broker.node.is_master() {
             return Err(EmptyPopReason::NoMessages);
         }
-        let loaded = tokio::time::timeout_at(search_until, broker.pop_leases.wait_loaded()).await;
+        let loaded =
+            tokio::time::timeout_at(search_deadline, broker.pop_leases.wait_loaded()).await;
         if loaded.is_err() || !is_consumer_present() {
             return Err(EmptyPopReason::NoMessages);
         }
 
-        // Try memory first, and go to the disk only if a queue needs it.
+        // Try the messages in memory first, and read from disk only if a queue requires that.
         let outcome = {
             let mut memory = granted_memory.take();
             match attempt_in_memory(broker, request, &mut memory) {
@@ -220,14 +224,15 @@ pub(crate) async fn pop(
             }
             PopAttemptOutcome::NoMessages => {}
             PopAttemptOutcome::NeedsMemory(bytes) => {
-                // Wait for the memory, and repeat the attempt with it.
+                // Wait until the memory budget has room for the response, and repeat the attempt
+                // with that reservation.
                 let reserving = broker.node.memory.responses.reserve(bytes);
-                let reservation = tokio::time::timeout_at(search_until, reserving).await;
+                let reservation = tokio::time::timeout_at(search_deadline, reserving).await;
                 granted_memory = Some(reservation.map_err(|_| EmptyPopReason::NoMessages)?);
                 continue;
             }
             PopAttemptOutcome::TryAgain | PopAttemptOutcome::NeedsDisk(_)
-                if Instant::now() >= search_until =>
+                if Instant::now() >= search_deadline =>
             {
                 return Err(EmptyPopReason::NoMessages);
             }
@@ -243,7 +248,7 @@ pub(crate) async fn pop(
             quota_slots = Some(quotas::admit_waiting_pop(request.quotas())?);
         }
 
-        // Wait for a wake-up or the deadline. Even the deadline is followed by one last attempt,
+        // Wait for a wake-up or for the deadline. After the deadline, make one last attempt,
         // because a message may have arrived at the same moment.
         let wakeup = tokio::time::timeout_at(deadline, waiter.woken()).await;
         if !is_consumer_present() {
@@ -302,8 +307,8 @@ async fn attempt_on_blocking_thread(
     }
 }
 
-/// Shortens the leases of popped messages whose consumer has disconnected, so that they are soon
-/// redelivered.
+/// Shortens the leases of messages that were popped for a consumer that has since disconnected, so
+/// that the messages are redelivered soon.
 pub(crate) fn release_undelivered(
     broker: &BrokerState,
     request: &ValidatedPopRequest,
@@ -321,6 +326,8 @@ pub(crate) fn release_undelivered(
                 batch: popped_batch.batch,
                 offset: *offset,
             };
+
+            // `extend` sets a new expiry time, which here is earlier than the current one.
             leases::extend(
                 broker,
                 &leased,
@@ -333,6 +340,8 @@ pub(crate) fn release_undelivered(
     if let Err(error) = leases::store(broker, &mut encoder) {
         tracing::debug!(%error, "cannot shorten the leases of a disconnected consumer");
     }
+
+    // Make the store write the appended lease records now.
     broker.store.drive();
 }
 
@@ -348,21 +357,23 @@ pub(crate) fn attempt(
     attempt_in_memory(broker, request, &mut None)
 }
 
-/// Makes one pass over the queues, and pops the messages that are in memory. `memory` is the
-/// reservation that was granted so far; a result with messages takes it over.
+/// Makes one pass over the queues, and pops the messages that are in memory.
+///
+/// `memory` holds the memory that has been reserved for the response so far. If messages are
+/// popped, the reservation moves from `memory` into the result.
 fn attempt_in_memory(
     broker: &Arc<BrokerState>,
     request: &ValidatedPopRequest,
     memory: &mut Option<MemoryReservation>,
 ) -> PopAttemptOutcome {
-    // Deliver nothing while the leases are being loaded, or while there are too many of them.
+    // Deliver nothing while the lease table is being loaded, or while it is full.
     if !broker.pop_leases.is_loaded() || broker.pop_leases.is_full() {
         return PopAttemptOutcome::NoMessages;
     }
 
-    // Leases can be stored only if the lease topic exists, and if all metadata, such as a new
-    // group, is in the log before them. Arranging that blocks, so it is left to the attempt with
-    // disk.
+    // Leases are stored as records in the lease topic, so that topic must exist. Pending metadata,
+    // such as a new group, must also be written to the log before any lease. Creating the topic and
+    // writing the metadata both block, so they are left to `attempt_with_disk`.
     let lease_topic = match broker.metadata.topics.get(LEASE_TOPIC) {
         Some(topic) if !broker.state_log.has_unlogged_metadata() => topic,
         _ => {
@@ -371,8 +382,15 @@ fn attempt_in_memory(
             return PopAttemptOutcome::NeedsDisk(PopQueueId { topic_kind, id });
         }
     };
-    if let Some(consumer) = &request.lite_client {
-        return lite::attempt(broker, (request, consumer), &lease_topic, memory, false);
+    if let Some(lite_client) = &request.lite_client {
+        let may_block = false;
+        return lite::attempt(
+            broker,
+            (request, lite_client),
+            &lease_topic,
+            memory,
+            may_block,
+        );
     }
 
     let topic_leases = broker.pop_leases.open(&request.group, request.topic.name());
@@ -382,20 +400,22 @@ fn attempt_in_memory(
     lease_queues.last_pop_at = Some(broker.node.clock.monotonic());
     let mut builder = PopResultBuilder::new(broker, request, memory);
 
-    // Make three random choices: the first queue, whether to read by priority, and whether to read
-    // the retry topics first. Each uses its own bits, so that they are independent.
+    // Make three random choices: the first queue, whether to read the retry topics first, and
+    // whether to read by priority. Each choice uses 16 different bits of one random number, so that
+    // the choices are independent.
     let random = broker.pop_leases.next_random();
-    let [for_queue, for_retries, for_priority] = [0, 16, 32].map(|shift| (random >> shift) as u16);
-    let highest_first =
-        request.queue_id.is_none() && reads_by_priority(broker, request, for_priority);
-    let retries_first = !highest_first && for_retries.is_multiple_of(RETRIES_FIRST);
+    let [queue_random, retry_random, priority_random] =
+        [0, 16, 32].map(|shift| (random >> shift) as u16);
+    let is_by_priority =
+        request.queue_id.is_none() && reads_by_priority(broker, request, priority_random);
+    let retries_first = !is_by_priority && retry_random.is_multiple_of(RETRIES_FIRST);
 
     'sources: for (topic_kind, topic) in source_topics(broker, request, retries_first) {
         // A requested queue id applies only to the topic itself, not to its retry topics.
         let queue_count = topic.config.read_queue_nums.max(0);
         let (first_id, queues_to_visit) = match request.queue_id {
             Some(id) if topic_kind == PopSourceTopicKind::Topic => (id, queue_count.min(1)),
-            _ => (i32::from(for_queue), queue_count),
+            _ => (i32::from(queue_random), queue_count),
         };
 
         for index in 0..queues_to_visit {
@@ -403,9 +423,10 @@ fn attempt_in_memory(
                 break 'sources;
             }
 
-            // Go round the queues from `first_id` on, unless they are read by priority. With
-            // `priorityOrderAsc`, the last queue has the highest priority; otherwise the first.
-            let id = if !highest_first {
+            // Normally, visit the queues in a circle, starting at `first_id`. When reading by
+            // priority, start with the highest priority. That is the last queue if
+            // `priorityOrderAsc` is set, and the first queue otherwise.
+            let id = if !is_by_priority {
                 (first_id + index) % queue_count
             } else if broker.node.config().priority_order_asc {
                 queue_count - 1 - index
@@ -414,8 +435,8 @@ fn attempt_in_memory(
             };
             let queue_id = PopQueueId { topic_kind, id };
 
-            // Skip a queue that another pop is reading from disk. That pop wakes a consumer when it
-            // is done.
+            // Skip a queue that another pop is reading from disk, and ask that pop to wake a
+            // waiting consumer when its read is done.
             if lease_queues.queues_being_read.contains(&queue_id) {
                 lease_queues.needs_consumer_wakeup = true;
                 continue;
@@ -452,8 +473,8 @@ fn reads_by_priority(broker: &BrokerState, request: &ValidatedPopRequest, random
     u32::from(random) % ALWAYS < factor.unwrap_or(ALWAYS)
 }
 
-/// The topics from which the group pops: the requested one, and those of its retry topics that
-/// exist.
+/// Returns the topics from which the group pops, in reading order: the requested topic, and the
+/// group's existing retry topics for it. With `retries_first`, the retry topics come first.
 fn source_topics(
     broker: &BrokerState,
     request: &ValidatedPopRequest,
@@ -462,7 +483,8 @@ fn source_topics(
     let topics = broker.metadata.topics.table();
     let mut sources = SmallVec::new();
 
-    // The topic may have been deleted or created again while the pop was waiting.
+    // Look up the requested topic again, because it may have been deleted or recreated while the
+    // pop was waiting.
     let light_queue = || broker.metadata.topics.light_queue(request.topic.name());
     let Some(topic) = topics
         .get(request.topic.name())
@@ -473,17 +495,19 @@ fn source_topics(
     };
     sources.push((PopSourceTopicKind::Topic, topic));
 
-    for source in [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2] {
-        if let Some(topic) = topics.get(&source.topic(&request.group, request.topic.name()))
+    // The name of a retry topic can be ambiguous, so check that the topic belongs to this group.
+    for retry_kind in [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2] {
+        if let Some(topic) = topics.get(&retry_kind.topic(&request.group, request.topic.name()))
             && broker
                 .metadata
                 .owns_pop_retry_topic(topic.name(), &request.group)
         {
-            sources.push((source, Arc::clone(topic)));
+            sources.push((retry_kind, Arc::clone(topic)));
         }
     }
 
     if retries_first {
+        // Move the requested topic from the front to the end.
         sources.rotate_left(1);
     }
     sources
@@ -511,29 +535,37 @@ impl Drop for PopQueueReadGuard<'_> {
     }
 }
 
-/// Pops messages from one queue, reading from disk if necessary. Blocks.
+/// Pops messages from one queue, reading from disk if necessary. This function blocks.
 ///
-/// For a queue without messages it returns [`PopAttemptOutcome::TryAgain`], not
-/// [`PopAttemptOutcome::NoMessages`], because other queues may have some.
+/// If the queue has no messages, the result is [`PopAttemptOutcome::TryAgain`] and not
+/// [`PopAttemptOutcome::NoMessages`], because other queues may have messages.
 fn attempt_with_disk(
     broker: &Arc<BrokerState>,
     request: &ValidatedPopRequest,
     queue_id: PopQueueId,
     memory: &mut Option<MemoryReservation>,
 ) -> PopAttemptOutcome {
-    // If the lease topic had to be prepared first, the attempt starts over.
     let lease_topic = match prepare_lease_topic(broker) {
         Ok(Some(topic)) => topic,
+        // The lease topic had to be created, or metadata had to be logged first. Start over.
         Ok(None) => return PopAttemptOutcome::TryAgain,
         Err(error) => return PopAttemptOutcome::Refused(leases::refusal(&error)),
     };
-    if let Some(consumer) = &request.lite_client {
+    if let Some(lite_client) = &request.lite_client {
         if !broker.pop_leases.is_loaded() {
             return PopAttemptOutcome::TryAgain;
         }
-        return lite::attempt(broker, (request, consumer), &lease_topic, memory, true);
+        let may_block = true;
+        return lite::attempt(
+            broker,
+            (request, lite_client),
+            &lease_topic,
+            memory,
+            may_block,
+        );
     }
 
+    // The queue belongs either to the requested topic or to one of the group's retry topics.
     let stored_topic = queue_id
         .topic_kind
         .topic(&request.group, request.topic.name());
@@ -545,7 +577,7 @@ fn attempt_with_disk(
     };
 
     // If the group has never read this queue, find its initial offset. That may read from disk, so
-    // do it before taking the lock.
+    // do it before locking the leases.
     let offsets = &broker.metadata.offsets;
     let is_first_pop = offsets
         .query(&request.group, &stored_topic, queue_id.id)
@@ -559,17 +591,20 @@ fn attempt_with_disk(
         return PopAttemptOutcome::NoMessages;
     };
 
-    // Do not commit an offset for a topic that was deleted meanwhile. A deletion changes the topic
-    // table, then takes this lock, and only then removes the offsets. So if the table still has the
-    // topic, any later deletion also removes the offset that is committed here. Light queues are
-    // not in the table, so their identity is not compared.
+    // No offset may be left behind for a deleted topic, so check that the topic still exists. A
+    // deletion first removes the topic from the topic table, then locks the leases, and then
+    // removes the offsets. The leases are locked now. So if the table still has the topic, any
+    // deletion will also remove the offset that is committed below.
     let current = broker.metadata.topics.get(&stored_topic);
-    let is_same = |current| Arc::ptr_eq(&current, &topic) || store::is_light_queue(&stored_topic);
-    if !current.is_some_and(is_same) {
+
+    // Light queues are not kept in the topic table, so they cannot be compared by pointer.
+    let is_same_topic =
+        |current| Arc::ptr_eq(&current, &topic) || store::is_light_queue(&stored_topic);
+    if !current.is_some_and(is_same_topic) {
         return PopAttemptOutcome::TryAgain;
     }
 
-    // Another pop may have committed an offset since the check above.
+    // Commit the initial offset, unless another pop has committed an offset in the meantime.
     if let Some(initial_offset) = initial_offset
         && offsets
             .query(&request.group, &stored_topic, queue_id.id)
@@ -578,15 +613,16 @@ fn attempt_with_disk(
         offsets.commit(&request.group, &stored_topic, queue_id.id, initial_offset);
     }
 
-    // Claim the queue, so that other pops skip it during the read. If another pop has claimed it,
-    // or it has no offset, start over.
+    // Claim the queue, so that other pops skip it during the read. Start over if the group has no
+    // offset in the queue, or if another pop has already claimed the queue.
     let leases = builder.sync_leases(&mut lease_queues, queue_id, &topic, queue);
     if leases.is_none() || !lease_queues.queues_being_read.insert(queue_id) {
         return PopAttemptOutcome::TryAgain;
     }
-    // This guard gives up the claim, and takes the lock to do so. That cannot deadlock, because
-    // `run` consumes `lease_queues` and so has released the lock by then.
-    let _being_read = PopQueueReadGuard {
+
+    // When this guard is dropped, it locks the leases and gives up the claim. That cannot deadlock:
+    // `pop.run` below consumes the lock guard `lease_queues`, so the lock is free by then.
+    let _claim_guard = PopQueueReadGuard {
         broker,
         topic_leases: &topic_leases,
         queue: queue_id,
@@ -601,7 +637,8 @@ fn attempt_with_disk(
         allows_blocking_reads: true,
     };
     durability.end_phy_offset = match pop.run(lease_queues) {
-        Ok(Some(end)) => end,
+        Ok(Some(lease_record_end)) => lease_record_end,
+        // The queue has no message available.
         Ok(None) => return PopAttemptOutcome::TryAgain,
         Err(outcome) => return outcome,
     };
@@ -754,55 +791,59 @@ impl<'a> PopResultBuilder<'a> {
         }
     }
 
-    /// Returns the leases of a queue, after applying any offset reset and the commits of other
-    /// consumers. Returns `None` if the group has never read from the queue, and the disk is needed
-    /// to decide where it begins.
+    /// Brings the leases of a queue up to date, and returns them. This applies a pending offset
+    /// reset, and any offset that other consumers of the group have committed.
+    ///
+    /// Returns `None` if the group has never read from the queue, and finding its initial offset
+    /// needs the disk.
     fn sync_leases<'b>(
         &mut self,
         lease_queues: &'b mut GroupTopicPopLeasesInner,
-        id: PopQueueId,
+        queue_id: PopQueueId,
         topic: &Topic,
         queue: &ConsumeQueue,
     ) -> Option<&'b mut QueuePopLeases> {
         let offsets = &self.broker.metadata.offsets;
         let group = &*self.request.group;
-        let (reset, mut committed) = offsets.position(group, topic.name(), id.id);
-        if let Some(next) = reset {
-            let leases = lease_queues.queues.entry(id).or_default();
+        let (pending_reset, mut committed) = offsets.position(group, topic.name(), queue_id.id);
+        if let Some(reset_offset) = pending_reset {
+            let leases = lease_queues.queues.entry(queue_id).or_default();
             leases::restart(
                 self.broker,
                 group,
                 self.request.topic.name(),
-                (id, leases),
-                next,
+                (queue_id, leases),
+                reset_offset,
             );
         }
 
-        // Give a new group its initial offset, unless that needs the disk. Only a group that starts
-        // from the last message of a non-empty queue needs it, and retry topics are always read
-        // from the start.
+        // If the group has never read from this queue, commit an initial offset, unless finding
+        // that offset needs the disk. The disk is needed only to start from the last message of a
+        // non-empty queue. That never applies to a retry topic, which is always read from its
+        // start.
         let needs_disk = self.request.new_group_starts_from_last
-            && id.topic_kind == PopSourceTopicKind::Topic
+            && queue_id.topic_kind == PopSourceTopicKind::Topic
             && queue.max_offset() > 0;
         if committed.is_none() && !needs_disk {
-            let first = first_offset(self.broker, self.request, id, queue);
-            offsets.commit(group, topic.name(), id.id, first);
-            committed = Some(first);
+            let initial_offset = first_offset(self.broker, self.request, queue_id, queue);
+            offsets.commit(group, topic.name(), queue_id.id, initial_offset);
+            committed = Some(initial_offset);
         }
 
         let committed = committed?;
         let leases = lease_queues
             .queues
-            .entry(id)
+            .entry(queue_id)
             .or_insert_with(|| QueuePopLeases::new(committed));
 
-        // A consumer that pulls may have committed past the leases.
+        // A pull consumer of the same group may have committed an offset past the leased messages.
         if committed > leases.committable_offset() {
             leases.skip_to(committed);
         }
 
-        // The group has stopped consuming in order. Its expired messages now go to the retry topic,
-        // so wake the service that moves them.
+        // If the leases are ordered but this pop is not, the group has stopped consuming in order.
+        // Its expired messages must now move to the retry topic, so wake the service that moves
+        // them.
         if self.request.order_attempt_id.is_none() && leases.is_ordered() {
             leases.forget_order();
             self.broker.pop_leases.signal().wake();
@@ -810,16 +851,19 @@ impl<'a> PopResultBuilder<'a> {
         Some(leases)
     }
 
-    /// Adds the next messages of a queue to the result, if it has any for this pop. Reads only from
-    /// memory, and returns false if the disk is needed.
+    /// Reads a queue's next messages from memory, if there are any for this pop, and adds them to
+    /// the result.
+    ///
+    /// Returns false if the queue must be read by [`attempt_with_disk`] instead. Returns true
+    /// otherwise, even if no message was added.
     fn read_from_memory(
         &mut self,
         lease_queues: &mut GroupTopicPopLeasesInner,
-        id: PopQueueId,
+        queue_id: PopQueueId,
         topic: &Topic,
         queue: &Arc<ConsumeQueue>,
     ) -> bool {
-        let Some(leases) = self.sync_leases(lease_queues, id, topic, queue) else {
+        let Some(leases) = self.sync_leases(lease_queues, queue_id, topic, queue) else {
             return false;
         };
         let next_offset = leases.next_pop_offset();
@@ -827,19 +871,21 @@ impl<'a> PopResultBuilder<'a> {
             OrderedPopDecision::Next(_) => {}
             // Another consumer holds this ordered queue, so there is nothing to read.
             OrderedPopDecision::Blocked => return true,
-            // Only the attempt with disk redelivers the messages of an ordered queue.
+            // Messages of an ordered queue are due for redelivery, which only `attempt_with_disk`
+            // does.
             OrderedPopDecision::Redeliver(_) => return false,
         }
         if next_offset == queue.max_offset() {
             return true;
         }
 
-        // The store request borrows `self`, so the buffer is moved out during the read.
-        // `self.records` is then empty, so the request's byte limit has to be corrected.
+        // The store appends to the record buffer. The request borrows `self`, so the buffer is
+        // moved out of `self` during the read. `store_request` then sees an empty buffer and allows
+        // too many bytes, so `max_bytes` is set here.
         let records_start = self.records.len();
         let mut records = std::mem::take(&mut self.records);
         let outcome = {
-            let mut request = self.store_request(topic.name(), id, next_offset);
+            let mut request = self.store_request(topic.name(), queue_id, next_offset);
             request.max_bytes = self.max_bytes.saturating_sub(records_start);
             self.broker
                 .store
@@ -848,38 +894,40 @@ impl<'a> PopResultBuilder<'a> {
         self.records = records;
 
         match outcome {
+            // The messages are not in memory.
             NonBlockingGetOutcome::Cold => {
                 self.records.truncate(records_start);
                 false
             }
             NonBlockingGetOutcome::Done(_) if !self.reserve(self.records.len()) => {
                 // The memory budget has no room for these records. Discard them, and note how much
-                // memory another attempt needs.
+                // memory the next attempt must reserve.
                 self.memory_denied_bytes = Some(self.records.len());
                 self.has_unscanned_messages = true;
                 self.records.truncate(records_start);
                 true
             }
             NonBlockingGetOutcome::Done(result) => {
-                self.prepare_lease(lease_queues, id, queue, &result, records_start);
+                self.prepare_lease(lease_queues, queue_id, queue, &result, records_start);
                 true
             }
         }
     }
 
-    /// Prepares the lease on the records that were read from a queue, which begin at
-    /// `records_start` in the buffer, and adds them to the result as a batch. The lease takes
-    /// effect only in [`Self::finish`].
+    /// Prepares a lease on the records that were just read from `queue`, and adds these records to
+    /// the result as one batch. The records begin at `records_start` in `self.records`. The lease
+    /// takes effect only in [`Self::finish`].
     fn prepare_lease(
         &mut self,
         lease_queues: &mut GroupTopicPopLeasesInner,
-        id: PopQueueId,
+        queue_id: PopQueueId,
         queue: &ConsumeQueue,
         result: &GetMessageResult,
         records_start: usize,
     ) {
-        // These statuses tell where the next read begins, even if no message was found. After any
-        // other status, the queue is left as it is.
+        // With these statuses, the store has reported where the next read begins, even if it found
+        // no message. With any other status, nothing is leased and the queue's position stays
+        // unchanged.
         let next_offset = match result.status {
             GetMessageStatus::Found
             | GetMessageStatus::NoMatchedMessage
@@ -893,22 +941,23 @@ impl<'a> PopResultBuilder<'a> {
             .map_while(Result::ok)
             .map(|record| leases::offset_in(queue.topic(), &record))
             .collect();
-        let order = self
-            .request
-            .order_attempt_id
-            .as_ref()
-            .map(|attempt| OrderedPopBatchInfo {
-                attempt_id: attempt.clone(),
-                reconsume_times: Box::default(),
-            });
+        let ordered_pop_info =
+            self.request
+                .order_attempt_id
+                .as_ref()
+                .map(|attempt| OrderedPopBatchInfo {
+                    attempt_id: attempt.clone(),
+                    reconsume_times: Box::default(),
+                });
 
         let remaining = (queue.max_offset() - next_offset).max(0);
         self.rest_num += remaining;
-        let Some(leases) = lease_queues.queues.get_mut(&id) else {
+        let Some(leases) = lease_queues.queues.get_mut(&queue_id) else {
             return;
         };
 
-        // No message has matched, so skip the examined range without a lease.
+        // No message has matched the pop's filter. Move past the scanned messages without leasing
+        // them.
         if offsets.is_empty() {
             leases.advance(next_offset);
             self.has_unscanned_messages |= remaining > 0;
@@ -916,37 +965,40 @@ impl<'a> PopResultBuilder<'a> {
                 self.broker,
                 &self.request.group,
                 self.request.topic.name(),
-                id,
+                queue_id,
                 leases,
             );
             return;
         }
 
-        let times = (self.pop_time, self.invisible_until_ms());
-        let Some(change) = leases.lease(&offsets, next_offset, times, order) else {
+        let lease_period = (self.pop_time, self.invisible_until_ms());
+        let Some(change) = leases.lease(&offsets, next_offset, lease_period, ordered_pop_info)
+        else {
+            // The offsets do not fit into one batch, so discard the records.
             self.records.truncate(records_start);
             return;
         };
 
         let group = &*self.request.group;
         let topic = self.request.topic.name();
-        self.lease_encoder.push(group, topic, id, &change);
+        self.lease_encoder.push(group, topic, queue_id, &change);
         self.message_count += offsets.len();
         if let PopLeaseChange::Leased { id: batch, .. } = &change {
             self.batches.push(PoppedQueueBatch {
                 lite_topic_queue_name: None,
-                queue: id,
+                queue: queue_id,
                 batch: *batch,
                 offsets,
                 reconsume_times: Box::default(),
                 record_byte_range: records_start..self.records.len(),
             });
         }
-        self.lease_changes.push((id, change));
+        self.lease_changes.push((queue_id, change));
     }
 
-    /// Appends the prepared leases to the log, and only then lets them take effect. Returns the
-    /// popped messages or, if there are none, what the pop should do next.
+    /// Appends the prepared leases to the log, and only then applies them to `lease_queues`.
+    /// Returns the popped messages. If there are no messages, the outcome tells the caller what to
+    /// do next.
     fn finish(
         mut self,
         topic_leases: &GroupTopicPopLeases,
@@ -973,14 +1025,20 @@ impl<'a> PopResultBuilder<'a> {
             };
         }
 
-        // Apply the leases. The pull offset records how far each queue has been delivered.
+        // Apply the leases. Also advance the group's pull offset in each queue, which records how
+        // far the queue's messages have been delivered.
         let offsets = &broker.metadata.offsets;
         let GroupTopicPopLeases { group, topic, .. } = topic_leases;
-        for (id, change) in self.lease_changes.drain(..) {
-            if let Some(leases) = lease_queues.queues.get_mut(&id) {
+        for (queue_id, change) in self.lease_changes.drain(..) {
+            if let Some(leases) = lease_queues.queues.get_mut(&queue_id) {
                 leases.apply(&change);
-                let stored_topic = id.topic_kind.topic(group, topic);
-                offsets.commit_pull_offset(group, &stored_topic, id.id, leases.next_pop_offset());
+                let stored_topic = queue_id.topic_kind.topic(group, topic);
+                offsets.commit_pull_offset(
+                    group,
+                    &stored_topic,
+                    queue_id.id,
+                    leases.next_pop_offset(),
+                );
             }
         }
         broker.pop_leases.schedule_expiry(self.invisible_until_ms());
@@ -992,8 +1050,8 @@ impl<'a> PopResultBuilder<'a> {
         })
     }
 
-    /// Builds the result. Adds its messages to the statistics and quotas, and wakes another pop if
-    /// messages remain.
+    /// Builds the result of the pop. Also counts the popped messages in the statistics and quotas,
+    /// and wakes another waiting pop if messages remain.
     #[inline]
     fn deliver(self, durability: DurabilityRequirement) -> PopAttemptOutcome {
         let broker = self.broker;
@@ -1003,22 +1061,24 @@ impl<'a> PopResultBuilder<'a> {
         let count = self.message_count as u64;
         let bytes = self.records.len() as u64;
         let group_stats = request.topic.group_stats(&node.stats, &request.group);
+        // `get` records consumed messages, which RocketMQ's statistics call gets.
         node.stats.get(&group_stats, count, bytes);
         request
             .quotas()
             .charge_poll((count, bytes), || node.clock.monotonic());
 
-        // Wake the next waiting pop if this one may have left messages. That is always assumed for
-        // an ordered pop from any queue: several ordered queues can become free with a single
-        // wake-up, and this pop may not have taken them all.
-        let may_leave_queues = request.order_attempt_id.is_some() && request.queue_id.is_none();
-        let polls = &broker.suspended_polls;
-        if let Some(consumer) = &request.lite_client {
+        // Wake the next waiting pop if this pop may have left messages behind. An ordered pop that
+        // names no queue is always assumed to leave some: a single wake-up may stand for several
+        // ordered queues that became free, and this pop may not have read all of them.
+        let is_ordered_without_queue_id =
+            request.order_attempt_id.is_some() && request.queue_id.is_none();
+        let suspended_polls = &broker.suspended_polls;
+        if let Some(lite_client) = &request.lite_client {
             broker
                 .lite_subscriptions
-                .wake_if_ready(consumer.key(request), polls);
-        } else if self.rest_num > 0 || self.has_unscanned_messages || may_leave_queues {
-            polls.wake_pop(request.topic.name(), &request.group);
+                .wake_if_ready(lite_client.key(request), suspended_polls);
+        } else if self.rest_num > 0 || self.has_unscanned_messages || is_ordered_without_queue_id {
+            suspended_polls.wake_pop(request.topic.name(), &request.group);
         }
 
         PopAttemptOutcome::Popped(Box::new(PopResult {
@@ -1084,8 +1144,8 @@ fn has_message(broker: &Arc<BrokerState>, request: &ValidatedPopRequest) -> bool
     false
 }
 
-/// Whether a pop would find a message in one queue of `topic`, given the group's leases there. The
-/// pop's filter is not applied to a retry topic.
+/// Whether a pop would find a message in one queue of `topic`. `leases` are the group's leases in
+/// that queue, if it has any. The pop's filter is not applied to a retry topic.
 fn queue_has_message(
     broker: &BrokerState,
     request: &ValidatedPopRequest,
@@ -1098,8 +1158,9 @@ fn queue_has_message(
         return false;
     };
 
+    // Find the offset at which the next pop would begin.
     let next_offset = match (leases, &request.order_attempt_id) {
-        (Some(leases), Some(attempt)) => match leases.next_ordered(attempt, now) {
+        (Some(leases), Some(attempt_id)) => match leases.next_ordered(attempt_id, now) {
             OrderedPopDecision::Next(offset) => offset,
             OrderedPopDecision::Redeliver(_) => return true,
             OrderedPopDecision::Blocked => return false,
@@ -1163,15 +1224,16 @@ pub(crate) enum MessageWaitOutcome {
     TooManyWaiting,
 }
 
-/// Waits up to `wait` until a pop would find a message, without popping it.
+/// Waits until a pop would find a message, but at most for `timeout`. Does not pop the message.
 pub(crate) async fn wait_for_message(
     broker: &Arc<BrokerState>,
     request: &ValidatedPopRequest,
-    wait: Duration,
+    timeout: Duration,
 ) -> MessageWaitOutcome {
-    let deadline = Instant::now() + wait;
+    let deadline = Instant::now() + timeout;
     loop {
-        // Register before the check, so that a message that arrives after it wakes this request.
+        // Register as a waiter before checking for messages. A message that arrives just after the
+        // check then wakes this request.
         let Some(waiter) = register_waiter(broker, request) else {
             return MessageWaitOutcome::TooManyWaiting;
         };
@@ -1179,7 +1241,8 @@ pub(crate) async fn wait_for_message(
             return MessageWaitOutcome::Available;
         }
 
-        let Ok(_slots) = request.quotas().admit_waiting_poll() else {
+        // While the request waits, it counts against the quotas for waiting polls.
+        let Ok(_quota_slots) = request.quotas().admit_waiting_poll() else {
             return MessageWaitOutcome::TooManyWaiting;
         };
         let wakeup = tokio::time::timeout_at(deadline, waiter.woken()).await;
@@ -1190,24 +1253,25 @@ pub(crate) async fn wait_for_message(
                 MessageWaitOutcome::TimedOut
             };
         }
-        // This request takes no message, so it does not consume the wake-up. Dropping `waiter`
-        // passes the wake-up on to the next waiting pop.
+
+        // The request was woken, so check again. It pops no message, and therefore does not consume
+        // the wake-up. Dropping `waiter` passes the wake-up on to the next waiting pop.
     }
 }
 
-/// Reads messages without leasing them, for PEEK_MESSAGE. Returns their records, and the number of
-/// messages that follow them. Blocks.
+/// Reads messages without leasing them, for PEEK_MESSAGE. Returns the records that were read, and
+/// the number of messages that remain in the queues after those records. May block on the disk.
 pub(crate) fn peek(broker: &Arc<BrokerState>, request: &ValidatedPopRequest) -> (BytesMut, i64) {
     let topic_leases = broker.pop_leases.find(&request.group, request.topic.name());
-    let memory = &mut None;
-    let mut builder = PopResultBuilder::new(broker, request, memory);
-    let name = request.topic.name();
-    let queues = match request.queue_id {
+    let no_reservation = &mut None;
+    let mut builder = PopResultBuilder::new(broker, request, no_reservation);
+    let topic_name = request.topic.name();
+    let queue_ids = match request.queue_id {
         Some(id) => id..id + 1,
         None => 0..request.topic.config.read_queue_nums,
     };
 
-    for id in queues {
+    for id in queue_ids {
         let Some(Ok(queue)) = request.topic.queue(&broker.store, id) else {
             continue;
         };
@@ -1216,8 +1280,8 @@ pub(crate) fn peek(broker: &Arc<BrokerState>, request: &ValidatedPopRequest) -> 
             id,
         };
 
-        // Begin where the next pop would: after the leased messages, or else at the committed
-        // offset.
+        // Begin where the next pop would begin: after the leased messages if the queue has leases,
+        // and otherwise at the committed offset.
         let lease_queues = topic_leases
             .as_ref()
             .and_then(|topic_leases| topic_leases.lock());
@@ -1227,17 +1291,22 @@ pub(crate) fn peek(broker: &Arc<BrokerState>, request: &ValidatedPopRequest) -> 
                 .get(&queue_id)
                 .map(QueuePopLeases::next_pop_offset)
         });
-        let committed = || broker.metadata.offsets.query(&request.group, name, id);
+        let committed = || {
+            broker
+                .metadata
+                .offsets
+                .query(&request.group, topic_name, id)
+        };
         let start_offset = next_pop_offset
             .or_else(committed)
             .unwrap_or(0)
             .max(queue.min_offset());
 
-        // Once the result is full, the remaining queues are only counted.
+        // Once the result is full, read no more messages, and only count the remaining ones.
         let mut end_offset = start_offset;
         if !builder.is_full() {
             let mut records = std::mem::take(&mut builder.records);
-            let store_request = builder.store_request(name, queue_id, start_offset);
+            let store_request = builder.store_request(topic_name, queue_id, start_offset);
             let result = broker.store.get_message_cold(&store_request, &mut records);
             builder.records = records;
             builder.message_count += result.message_count as usize;

@@ -50,7 +50,8 @@ pub(crate) struct PopOptions<'a> {
     pub(crate) connection_id: u64,
 }
 
-/// Checks a pop request with all its options, and charges its connection to the quotas.
+/// Validates a pop request with all its options. Also counts the request's connection toward the
+/// connection limits of the user's and the group's quotas.
 pub(crate) fn validate(
     broker: &Arc<BrokerState>,
     config: &BrokerConfig,
@@ -65,20 +66,24 @@ pub(crate) fn validate(
         options.order_attempt_id,
     )?;
 
-    // A pop from lite topics has a client instead of a filter.
+    // A pop from lite topics reads the topics to which its client has subscribed, so it needs a
+    // client id. Any other pop needs a message filter.
     if let Some(client_id) = options.lite_client_id {
         check_lite_client(&pop, client_id)?;
-        let settings = broker.metadata.groups.find(&pop.group);
+        let group_settings = broker.metadata.groups.find(&pop.group);
         pop.lite_client = Some(LitePopClient {
             client_id: client_id.into(),
             user: request.principal().user().map(Box::from),
-            subscribes_all_lite_topics: lite_attributes(settings.as_deref(), request)?.is_wildcard,
+            subscribes_all_lite_topics: lite_attributes(group_settings.as_deref(), request)?
+                .is_wildcard,
         });
     } else {
         set_filter(broker, config, &mut pop, options.filter_type_and_expression)?;
     }
 
     pop.quotas().admit_connection(options.quota_permits)?;
+
+    // Return at least one message, and no more than the quotas on outgoing messages allow.
     let requested_count = usize::try_from(options.max_count).unwrap_or(0);
     pop.max_count = requested_count.clamp(1, pop.quotas().limit(QuotaKind::MessagesOut));
     pop.invisible_ms = options.invisible_ms;
@@ -104,8 +109,10 @@ pub(crate) fn set_filter(
     Ok(())
 }
 
-/// Runs the checks that all pop-like requests share, and returns a pop with default options. A
-/// negative `queue_id` means any queue.
+/// Runs the checks that all pop-like requests share, and returns the validated request with default
+/// options.
+///
+/// A negative `queue_id` means any queue. `order_attempt_id` is set only for an ordered pop.
 pub(crate) fn validate_common(
     broker: &Arc<BrokerState>,
     config: &BrokerConfig,
@@ -120,8 +127,9 @@ pub(crate) fn validate_common(
     let topic = readable_topic(broker, config, topic_name, queue_id)?;
     let settings = consuming_group(broker, config, group, topic_name)?;
 
-    // Popping gives the group offsets in the topic, so check the limit on their number. A lite
-    // consumer group is exempt, because its offsets are in the lite topics instead.
+    // Popping creates consumer offsets for this group and topic, so check that the broker has room
+    // for more offsets. A lite consumer group is exempt, because its offsets belong to the
+    // individual lite topics, not to this parent topic.
     let is_lite_group = topic.is_lite_parent && settings.attributes.contains_key(lite::BIND_TOPIC);
     if !is_lite_group {
         broker
@@ -170,8 +178,8 @@ fn no_permission(remark: String) -> RequestError {
     RequestError::new(response_code::NO_PERMISSION, remark)
 }
 
-/// Returns the topic with this name, if messages may be popped from its queue `queue_id`. A
-/// negative id means any queue.
+/// Looks up the topic `name`, and checks that messages may be popped from its queue `queue_id`. A
+/// negative `queue_id` means any queue.
 #[inline]
 fn readable_topic(
     broker: &BrokerState,
@@ -211,8 +219,8 @@ fn readable_topic(
     Ok(topic)
 }
 
-/// Returns the settings of a group, if it may consume `topic`. Creates a missing group if the
-/// configuration allows that.
+/// Returns the settings of a consumer group, or an error if the group may not consume `topic`.
+/// Creates a missing group if the configuration allows that.
 #[inline]
 fn consuming_group(
     broker: &BrokerState,
@@ -220,8 +228,8 @@ fn consuming_group(
     group: &str,
     topic: &str,
 ) -> Result<Arc<SubscriptionGroupConfig>, RequestError> {
-    // The name of a group is validated when the group is created. Light queue groups exist without
-    // being created, so validate their names here.
+    // The name of an ordinary group is validated when the group is created. A group with the name
+    // prefix of light queues exists without being created, so its name must be validated here.
     if store::is_light_queue(group)
         && let Err(error) = validate_group(group)
     {

@@ -89,8 +89,9 @@ pub(crate) fn pop_retry_topics(broker: &BrokerState, group: &str, topic: &str) -
         .collect()
 }
 
-/// Returns the retry topic for messages that a group has popped from `topic`, and marks it as
-/// belonging to that group. Creates the retry topic if it is missing, which blocks.
+/// Returns the retry topic for messages that a group has popped from `topic`, and marks the retry
+/// topic as belonging to that group. Creates the retry topic if it is missing, which blocks the
+/// thread.
 fn claim_pop_retry_topic(
     broker: &BrokerState,
     group: &str,
@@ -101,8 +102,8 @@ fn claim_pop_retry_topic(
     } else {
         broker.metadata.pop_retry_kind(group, topic)
     };
-    let name = kind.topic(group, topic);
-    let mut retry_topic = on_demand_topic(broker, &name)?;
+    let retry_topic_name = kind.topic(group, topic);
+    let mut retry_topic = on_demand_topic(broker, &retry_topic_name)?;
 
     // With separate retry queues, the retry topic needs as many queues as the original topic.
     let topics = &broker.metadata.topics;
@@ -120,16 +121,22 @@ fn claim_pop_retry_topic(
                 write_queue_nums: queue_count,
                 ..retry_topic.config.clone()
             }])?;
-            retry_topic = on_demand_topic(broker, &name)?;
+            retry_topic = on_demand_topic(broker, &retry_topic_name)?;
         }
     }
 
-    // Different pairs of a group and a topic can yield the same retry topic name. The group's
-    // offsets in the retry topic mark it as the owner, so give it one in each queue.
+    // Different pairs of a group and a topic can yield the same retry topic name. The owner of a
+    // retry topic is the group that has committed offsets in it. So make sure that this group has
+    // an offset in each queue.
     let offsets = &broker.metadata.offsets;
-    for id in 0..retry_topic.config.read_queue_nums.max(1) {
-        if offsets.query(group, &name, id).is_none() {
-            offsets.advance(group, &name, id, broker.store.min_offset(&name, id));
+    for queue_id in 0..retry_topic.config.read_queue_nums.max(1) {
+        if offsets.query(group, &retry_topic_name, queue_id).is_none() {
+            offsets.advance(
+                group,
+                &retry_topic_name,
+                queue_id,
+                broker.store.min_offset(&retry_topic_name, queue_id),
+            );
         }
     }
     Ok(retry_topic)
@@ -218,21 +225,21 @@ pub(super) fn migrate_retries(broker: &Arc<BrokerState>, became_master_at: Durat
         last_pop_at.is_some_and(|time| now.saturating_sub(time) < POP_IDLE_TIMEOUT)
     };
 
-    // A group that pops gets the messages that remain in its pull retry topic.
+    // From pull to pop: a group that pops gets the messages that remain in its pull retry topic.
     for topic_leases in broker.pop_leases.all() {
         if was_popped_recently(&topic_leases) {
             migrate_to_pop(broker, &topic_leases);
         }
     }
 
-    // The opposite direction relies on the absence of pops. A new master knows of no earlier pops,
-    // so it first gives popping consumers time to show up.
+    // The move from pop to pull requires that the group has not popped recently. A new master knows
+    // of no earlier pops, so it first gives popping consumers time to show up.
     if now.saturating_sub(became_master_at) < POP_IDLE_TIMEOUT {
         return;
     }
 
-    // A group pulls if its members subscribe to its pull retry topic. For each topic that it no
-    // longer pops, it gets the messages that remain in the pop retry topics.
+    // From pop to pull: a group pulls if its members subscribe to its pull retry topic. For each
+    // topic that the group no longer pops, move the messages that remain in the pop retry topics.
     for (group, members) in broker.clients.consumers.all() {
         let pull_retry_topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
         if members.subscription(&pull_retry_topic).is_none() {
@@ -248,19 +255,21 @@ pub(super) fn migrate_retries(broker: &Arc<BrokerState>, became_master_at: Durat
                 continue;
             }
 
-            for source in [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2] {
-                let pop_retry_topic = source.topic(&group, &topic);
+            for topic_kind in [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2] {
+                let pop_retry_topic = topic_kind.topic(&group, &topic);
                 // Leave a pop retry topic alone if a member subscribes to it. The Java client 5.x
-                // does that if the broker assigns its queues (request code 400).
+                // subscribes to that topic when it lets the broker assign its queues
+                // (QUERY_ASSIGNMENT).
                 if members.subscription(&pop_retry_topic).is_none() {
-                    migrate_to_pull(broker, &group, &topic, source);
+                    migrate_to_pull(broker, &group, &topic, topic_kind);
                 }
             }
         }
     }
 }
 
-/// Moves a group's remaining messages from a pop retry topic to its pull retry topic.
+/// Moves a group's remaining messages from its pop retry topic for `topic` to its pull retry topic.
+/// `topic_kind` selects the naming scheme of the pop retry topic.
 fn migrate_to_pull(
     broker: &Arc<BrokerState>,
     group: &str,
@@ -275,7 +284,7 @@ fn migrate_to_pull(
         return;
     }
 
-    let target = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
+    let pull_retry_topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
     for id in 0..source.config.read_queue_nums {
         let queue = PopQueueId { topic_kind, id };
         let next_pop_offset = || {
@@ -284,23 +293,30 @@ fn migrate_to_pull(
             Some(lease_queues.queues.get(&queue)?.next_pop_offset())
         };
 
-        // Move only the messages that were never popped. Those on lease come back when it expires.
+        // Move only the messages that were never popped. A message that is on lease is redelivered
+        // when its lease expires.
         let new_offset = move_all(broker, group, &source, id, next_pop_offset(), |_| {
-            Ok((on_demand_topic(broker, &target)?, topic.to_owned()))
+            Ok((
+                on_demand_topic(broker, &pull_retry_topic)?,
+                topic.to_owned(),
+            ))
         });
 
         // Later pops must skip the moved messages.
-        if let Some(next) = new_offset
+        if let Some(new_offset) = new_offset
             && let Some(topic_leases) = broker.pop_leases.find(group, topic)
             && let Some(mut lease_queues) = topic_leases.lock()
             && let Some(leases) = lease_queues.queues.get_mut(&queue)
         {
-            leases.advance(next);
+            leases.advance(new_offset);
         }
     }
 }
 
 /// Moves a group's remaining messages from its pull retry topic to its pop retry topics.
+///
+/// Does nothing while a member still pulls the pull retry topic, or if a topic of that name holds
+/// the pop retries of another group.
 fn migrate_to_pop(broker: &Arc<BrokerState>, topic_leases: &GroupTopicPopLeases) {
     let group = &*topic_leases.group;
     let source_name = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
@@ -315,20 +331,21 @@ fn migrate_to_pop(broker: &Arc<BrokerState>, topic_leases: &GroupTopicPopLeases)
     };
 
     for queue_id in 0..source.config.read_queue_nums {
-        move_all(broker, group, &source, queue_id, None, |record| {
-            // The pull retry topic has the retries of all topics of the group, and each names its
-            // original topic in a property. If that topic cannot have a pop retry topic, the
-            // message becomes a dead letter.
-            let topic = record
+        let start_offset = None; // Start at the committed offset.
+        move_all(broker, group, &source, queue_id, start_offset, |record| {
+            // The pull retry topic holds the retries of all topics of the group, so each retry
+            // names its original topic in a property. If the original topic cannot have a pop retry
+            // topic, the retry becomes a dead letter.
+            let original_topic = record
                 .property(property::RETRY_TOPIC)
-                .and_then(|topic| std::str::from_utf8(topic).ok())
+                .and_then(|original_topic| std::str::from_utf8(original_topic).ok())
                 .unwrap_or(&topic_leases.topic);
-            let target = if may_have_pop_retry_topic(broker, group, topic) {
-                claim_pop_retry_topic(broker, group, topic)?
+            let target = if may_have_pop_retry_topic(broker, group, original_topic) {
+                claim_pop_retry_topic(broker, group, original_topic)?
             } else {
                 dead_letter_topic(broker, group)?
             };
-            Ok((target, topic.to_owned()))
+            Ok((target, original_topic.to_owned()))
         });
     }
 }
@@ -352,46 +369,52 @@ fn dead_letter_topic(broker: &BrokerState, group: &str) -> Result<Arc<Topic>, Pu
     on_demand_topic(broker, &format!("{DLQ_GROUP_TOPIC_PREFIX}{group}"))
 }
 
-/// Moves all messages of a queue, starting at `next` or else at the group's offset, and commits the
-/// new offset. `target` returns a message's destination topic and the name of its original topic.
+/// Moves the messages of one queue of `source` to other topics, and commits the group's offset past
+/// the moved messages. Starts at `start_offset`, or at the committed offset if that is `None`.
 ///
-/// Stops at the first error; a later call moves the rest. Returns the new offset if anything was
-/// moved.
+/// For each message, `target_of` returns the destination topic and the name of the topic to which
+/// the message was originally sent.
+///
+/// Stops at the first error; a later call moves the rest. Returns the offset after the last moved
+/// message, or `None` if nothing was moved.
 fn move_all(
     broker: &Arc<BrokerState>,
     group: &str,
     source: &Topic,
     queue_id: i32,
-    next: Option<i64>,
-    target: impl Fn(&MessageRecordView<'_>) -> Result<(Arc<Topic>, String), PutError>,
+    start_offset: Option<i64>,
+    target_of: impl Fn(&MessageRecordView<'_>) -> Result<(Arc<Topic>, String), PutError>,
 ) -> Option<i64> {
     let store = &broker.store;
     let offsets = &broker.metadata.offsets;
-    let name = source.name();
-    let (min, max) = store.offset_range(name, queue_id).ok()?;
-    let committed = offsets.query(group, name, queue_id);
-    let first_offset = next.or(committed).unwrap_or(min).max(min);
+    let source_name = source.name();
+    let (min_offset, max_offset) = store.offset_range(source_name, queue_id).ok()?;
+    let committed = offsets.query(group, source_name, queue_id);
+    let first_offset = start_offset
+        .or(committed)
+        .unwrap_or(min_offset)
+        .max(min_offset);
 
     let mut cursor = first_offset;
-    while cursor < max {
-        let batch_end = max.min(cursor + i64::try_from(MAX_BATCH_MESSAGES).unwrap_or(1));
+    while cursor < max_offset {
+        let batch_end = max_offset.min(cursor + i64::try_from(MAX_BATCH_MESSAGES).unwrap_or(1));
         let records: Result<Vec<Bytes>, _> = (cursor..batch_end)
-            .filter_map(|offset| record_at(broker, name, queue_id, offset).transpose())
+            .filter_map(|offset| record_at(broker, source_name, queue_id, offset).transpose())
             .collect();
         let Ok(records) = records else { break };
 
-        if let Err(error) = copy(broker, &records, &target) {
-            tracing::warn!(group, topic = name, %error, "cannot move the retries of a group that has switched between pulling and popping; will try again");
+        if let Err(error) = copy_to_targets(broker, &records, &target_of) {
+            tracing::warn!(group, topic = source_name, %error, "cannot move the retries of a group that has switched between pulling and popping; will try again");
             break;
         }
         cursor = batch_end;
-        offsets.advance(group, name, queue_id, cursor);
+        offsets.advance(group, source_name, queue_id, cursor);
     }
 
     if cursor > first_offset {
         tracing::info!(
             group,
-            topic = name,
+            topic = source_name,
             messages = cursor - first_offset,
             "moved retries, because the group has changed between pulls and pops"
         );
@@ -399,12 +422,12 @@ fn move_all(
     (cursor > first_offset).then_some(cursor)
 }
 
-/// Copies records to their targets, and waits until the copies are flushed, so that the offset may
-/// be committed.
-fn copy(
+/// Copies each record to the topic that `target_of` returns for it (see [`move_all`]). Waits until
+/// the copies are flushed, so that the caller may commit an offset past the records.
+fn copy_to_targets(
     broker: &Arc<BrokerState>,
     records: &[Bytes],
-    target: impl Fn(&MessageRecordView<'_>) -> Result<(Arc<Topic>, String), PutError>,
+    target_of: impl Fn(&MessageRecordView<'_>) -> Result<(Arc<Topic>, String), PutError>,
 ) -> Result<(), PutError> {
     let epoch = broker.pending_send_acks.epoch();
     let mut log_end = 0;
@@ -413,15 +436,16 @@ fn copy(
             continue;
         };
 
-        let (topic, original) = target(&record)?;
-        let mut properties = with_original_topic(&record, original.as_bytes());
+        let (target_topic, original_topic) = target_of(&record)?;
+        let mut properties = with_original_topic(&record, original_topic.as_bytes());
 
-        // A dead letter must not enter the light queues of its message again.
-        if topic.name().starts_with(DLQ_GROUP_TOPIC_PREFIX) {
+        // The original message may have been dispatched to light queues. Its dead letter must not
+        // be dispatched to them again.
+        if target_topic.name().starts_with(DLQ_GROUP_TOPIC_PREFIX) {
             remove_properties(&mut properties, LIGHT_QUEUE_PROPERTIES);
         }
         let properties = String::from_utf8_lossy(&properties);
-        let message = copy_of(&record, &topic, &properties);
+        let message = copy_of(&record, &target_topic, &properties);
         log_end = append_inner(broker, &[message])?.end_phy_offset;
     }
 

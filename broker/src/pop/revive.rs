@@ -83,8 +83,8 @@ impl Service for RunningPopReviveService {
         self.service.state.pop_leases.signal()
     }
 
-    /// Loads the leases if necessary, does the periodic work when it is due, and redelivers expired
-    /// messages. Then sleeps until the next lease expires.
+    /// Loads the leases if necessary, does the housekeeping when it is due, and redelivers expired
+    /// messages. Returns how long to sleep before the next step.
     fn step(&mut self) -> NextStep {
         let state = &self.service.state;
         let BrokerState {
@@ -97,12 +97,13 @@ impl Service for RunningPopReviveService {
         let clock = &node.clock;
 
         if !leases.is_loaded() {
-            // Before loading, wait until everything from the previous master is dispatched to its
-            // queues and flushed. Loading commits offsets past messages that were copied to a retry
-            // topic, and a power failure must not lose these copies while the offsets survive.
-            let end = store.appended_offset();
-            let is_flushed =
-                state.wait_written(end, acks.epoch()) && store.wait_flushed(end, FLUSH_TIMEOUT);
+            // Before loading, wait until the log of the previous master is written and flushed.
+            // That log may hold copies of messages in retry topics, and loading commits the
+            // consumer offsets past their originals. A power failure must not keep these offsets
+            // but lose the copies.
+            let log_end = store.appended_offset();
+            let is_flushed = state.wait_written(log_end, acks.epoch())
+                && store.wait_flushed(log_end, FLUSH_TIMEOUT);
             if !is_flushed || !self.service.load_leases(&mut self.progress) {
                 return NextStep::Retry(RETRY_AFTER);
             }
@@ -115,8 +116,8 @@ impl Service for RunningPopReviveService {
             retries::migrate_retries(state, self.became_master_at);
         }
 
-        // `revive` redelivers what has expired. The next expiry is `i64::MAX` if no lease is
-        // pending.
+        // Redeliver the messages whose lease has expired. `next_expiry` runs `revive`, and returns
+        // the time at which `revive` must run again, or `i64::MAX` if no lease is pending.
         let now = clock.now_ms();
         match leases.next_expiry(|| self.service.revive(now)) {
             i64::MAX => NextStep::After(HOUSEKEEPING_INTERVAL),
@@ -168,8 +169,8 @@ impl PopReviveService {
         self.state.pop_leases.signal().is_stopped()
     }
 
-    /// Restores the leases from the log. Returns false if it was interrupted, or if a read has
-    /// failed.
+    /// Restores the leases from the lease topic. Returns false if a read has failed, the service is
+    /// stopping, or the lease table was invalidated during the load.
     fn load_leases(&self, progress: &mut ReviveOffsetCommitState) -> bool {
         let BrokerState {
             store,
@@ -180,20 +181,26 @@ impl PopReviveService {
         let offsets = &metadata.offsets;
         let generation = lease_table.invalidate();
 
-        // The records before the committed offset are obsolete, so replay only the rest.
-        let min = store.min_offset(LEASE_TOPIC, 0);
-        let max = store.max_offset(LEASE_TOPIC, 0);
+        // The lease records before the committed offset of the lease topic are obsolete, so replay
+        // only the later records.
+        let min_offset = store.min_offset(LEASE_TOPIC, 0);
+        let max_offset = store.max_offset(LEASE_TOPIC, 0);
         let committed = offsets.query(GROUP, LEASE_TOPIC, 0);
-        let begin = committed.unwrap_or(min).min(max).max(min);
+        let replay_start = committed
+            .unwrap_or(min_offset)
+            .min(max_offset)
+            .max(min_offset);
         let mut loader = PopLeaseTableLoader::default();
-        let Some(end) = self.replay_records(&mut loader, begin..max) else {
+        let Some(replay_end) = self.replay_records(&mut loader, replay_start..max_offset) else {
             return false;
         };
 
-        // Reconcile the leases with the committed offsets and with the ends of the queues.
+        // Reconcile the leases of each popped queue with the group's consumer offset and with the
+        // end of the queue.
         for (group, topic, id, leases) in loader.queues() {
             let stored_topic = id.topic_kind.topic(group, topic);
-            // Loading the queue's range also corrects a committed offset that lies beyond its end.
+            // `offset_range` loads the queue. As a side effect, that corrects a consumer offset
+            // that lies beyond the end of the queue.
             let Ok((_, queue_end)) = store.offset_range(&stored_topic, id.id) else {
                 return false;
             };
@@ -203,60 +210,64 @@ impl PopReviveService {
         }
 
         *progress = ReviveOffsetCommitState {
-            committed_offset: begin,
+            committed_offset: replay_start,
             pending_commit: None,
         };
 
         // Install the leases, unless the service is stopping or the table was invalidated
-        // meanwhile. Any lite topic may now have messages for its clients.
+        // meanwhile. Automatically renewed leases are extended to `held_until`, so that their
+        // consumers have time to reconnect.
         let held_until = self.state.node.clock.now_ms() + HOLDER_GRACE_MS;
         let is_installed =
             !self.is_stopped() && lease_table.replace(loader, generation, held_until);
+
+        // Any lite topic may now have messages to deliver, so wake all lite clients.
         if is_installed {
             self.state
                 .lite_subscriptions
                 .mark_all_ready(|_| true, &self.state.suspended_polls);
         }
         tracing::debug!(
-            records = end - begin,
+            records = replay_end - replay_start,
             is_read = is_installed,
             "read the leases"
         );
         is_installed
     }
 
-    /// Feeds a range of the lease topic to `loader`. Returns the offset at which it has stopped, or
-    /// `None` if a read has failed.
+    /// Feeds the lease records at `offsets` of the lease topic to `loader`. Returns the offset of
+    /// the first record that was not replayed, or `None` if a read has failed.
     fn replay_records(&self, loader: &mut PopLeaseTableLoader, offsets: Range<i64>) -> Option<i64> {
         let store = &self.state.store;
 
-        // A lease record applies only if it comes after the first stored message of its queue in
-        // the log. An earlier record is about messages that are gone: they have expired, or the
-        // topic was deleted and perhaps created again. `queue_starts` caches the lookup of each
-        // queue's first message.
-        let mut queue_starts = HashMap::new();
+        // A lease record describes leases on the messages of a popped queue. If the record precedes
+        // that queue's oldest stored message in the log, the leased messages are gone: they have
+        // expired, or their topic was deleted. Such a record does not apply.
+        //
+        // `first_units` caches the first consume queue unit of each popped queue.
+        let mut first_units = HashMap::new();
         let mut record_applies =
             |record_position: i64, group: &str, topic: &str, id: PopQueueId| {
-                queue_starts
+                first_units
                     .entry((id.topic_kind.topic(group, topic).into_owned(), id.id))
                     .or_insert_with_key(|(topic, id)| store.query_consume_queue(topic, *id, 0, 1))
                     .as_ref()
                     .is_ok_and(|units| {
-                        units
-                            .first()
-                            .is_some_and(|(start, ..)| *start < record_position)
+                        units.first().is_some_and(|(first_message_position, ..)| {
+                            *first_message_position < record_position
+                        })
                     })
             };
 
-        let mut next = offsets.start;
-        while next < offsets.end && !self.is_stopped() {
+        let mut next_offset = offsets.start;
+        while next_offset < offsets.end && !self.is_stopped() {
             let units = store
-                .query_consume_queue(LEASE_TOPIC, 0, next, RECORDS_PER_READ)
+                .query_consume_queue(LEASE_TOPIC, 0, next_offset, RECORDS_PER_READ)
                 .ok()?;
             if units.is_empty() {
                 break;
             }
-            next += i64::try_from(units.len()).unwrap_or(i64::MAX);
+            next_offset += i64::try_from(units.len()).unwrap_or(i64::MAX);
 
             let locations: Vec<(u64, u32)> = units
                 .iter()
@@ -282,22 +293,27 @@ impl PopReviveService {
             }
         }
 
-        // If the first message of a queue could not be looked up, records may have been skipped
-        // wrongly.
-        let has_failed_read = queue_starts.values().any(Result::is_err);
-        (!has_failed_read).then_some(next)
+        // If the first unit of a popped queue could not be read, the lease records of that queue
+        // may have been skipped wrongly.
+        let has_failed_read = first_units.values().any(Result::is_err);
+        (!has_failed_read).then_some(next_offset)
     }
 
     /// Copies the messages whose lease has expired to their retry or dead-letter topics. Returns
-    /// when this function must run again, in ms since 1970; `i64::MAX` if nothing is pending.
+    /// when this function must run again, in ms since 1970, or `i64::MAX` if there is nothing to
+    /// wait for.
     fn revive(&self, now: i64) -> i64 {
         let mut next_run_ms = i64::MAX;
         for topic_leases in self.state.pop_leases.all() {
-            // Each pass copies a limited number of messages, so repeat until none is left.
+            // Each pass copies a limited number of messages, so repeat until no expired message is
+            // left.
             loop {
                 let Some(mut lease_queues) = topic_leases.lock() else {
                     break;
                 };
+
+                // Commit the consumer offsets for earlier copies that have become durable. If some
+                // copies are not durable yet, check again soon.
                 let has_pending_copies = self.commit_durable(&topic_leases, &mut lease_queues);
                 if has_pending_copies {
                     next_run_ms = next_run_ms.min(now + FLUSH_POLL_INTERVAL_MS);
@@ -305,8 +321,8 @@ impl PopReviveService {
                 let scan = scan_for_expired(&mut lease_queues, now);
                 drop(lease_queues);
 
-                // The expired messages of an ordered queue are not copied. The next pop gets them
-                // again from their queue.
+                // The expired messages of an ordered queue are not copied, because the next pop
+                // delivers them again from the same queue. So only wake the waiting consumers.
                 if scan.unblocks_ordered_queue {
                     let GroupTopicPopLeases { topic, group, .. } = &*topic_leases;
                     self.state.wake_consumers(topic, group);
@@ -328,8 +344,8 @@ impl PopReviveService {
                         %error,
                         "cannot yet redeliver messages that were not acknowledged in time; will try again"
                     );
-                    next_run_ms =
-                        next_run_ms.min(now + i64::try_from(RETRY_AFTER.as_millis()).unwrap_or(1));
+                    let retry_after_ms = i64::try_from(RETRY_AFTER.as_millis()).unwrap_or(1);
+                    next_run_ms = next_run_ms.min(now + retry_after_ms);
                     break;
                 }
 
@@ -363,11 +379,13 @@ impl PopReviveService {
         has_pending_copies
     }
 
-    /// Commits offsets, removes idle groups and lite clients, and advances the offset from which a
-    /// new master must read the lease topic.
+    /// Does the periodic work: commits consumer offsets, removes idle groups and lite clients, and
+    /// advances the *replay offset*. That is the offset from which a new master must read the lease
+    /// topic.
     ///
-    /// That offset advances in two steps. One call proposes an offset, together with a log
-    /// position. A later call commits the offset once the log is durable up to that position.
+    /// The replay offset advances in two steps. One call proposes a new replay offset, together
+    /// with a log position. A later call commits the proposed offset once the log is durable up to
+    /// that position.
     fn housekeep(&self, progress: &mut ReviveOffsetCommitState) {
         let BrokerState {
             store,
@@ -377,20 +395,21 @@ impl PopReviveService {
             ..
         } = &*self.state;
 
-        // Read these positions before the table is examined. Leases that are added meanwhile are in
-        // later records, which a new master reads in any case.
+        // Read these positions before `commit_and_prune` counts the leases. A lease that is added
+        // in between is logged after `lease_topic_end`, so a new master still reads its record.
         let durable_end = store.flushed_offset().min(store.confirm_offset());
         let lease_topic_end = store.max_offset(LEASE_TOPIC, 0);
         let log_end = store.appended_offset();
         let leased_batches = self.commit_and_prune();
 
+        // Remove the lite clients that have been idle for too long.
         let timeout_ms = node.config().lite_subscription_check_timeout_mills;
         let timeout = Duration::from_millis(timeout_ms.unsigned_abs());
         self.state
             .lite_subscriptions
             .remove_clients(|_, idle| idle > timeout);
 
-        // Stop delivering while too many batches are on lease, and warn when that begins.
+        // A full lease table stops all deliveries. Warn when the table becomes full.
         let is_full = leased_batches > MAX_BATCHES;
         if is_full && !lease_table.is_full() {
             tracing::warn!(
@@ -399,12 +418,15 @@ impl PopReviveService {
             );
         }
         lease_table.set_full(is_full);
+
+        // Forget the consumers of the previous master that have not reconnected in time.
         lease_table.forget_unclaimed(node.clock.now_ms());
 
-        // Commit the offset that an earlier call has proposed, if the log is now durable far
-        // enough.
-        let pending = &mut progress.pending_commit;
-        if let Some((offset, _)) = pending.take_if(|(_, required_end)| *required_end <= durable_end)
+        // Commit the replay offset that an earlier call has proposed, if the log is now durable up
+        // to the proposal's log position.
+        let pending_commit = &mut progress.pending_commit;
+        if let Some((offset, _)) =
+            pending_commit.take_if(|(_, required_end)| *required_end <= durable_end)
         {
             metadata.offsets.commit(GROUP, LEASE_TOPIC, 0, offset);
             progress.committed_offset = offset;
@@ -412,18 +434,20 @@ impl PopReviveService {
 
         // Propose no new offset while one is pending, or if there are no new records.
         let uncommitted_records = lease_topic_end - progress.committed_offset;
-        if pending.is_some() || uncommitted_records <= 0 {
+        if pending_commit.is_some() || uncommitted_records <= 0 {
             return;
         }
 
         // If no leases are left, all records are obsolete, so propose the end of the lease topic.
-        // Otherwise, once there are many records, write a summary and propose its start.
+        // Otherwise, once the records far outnumber the leased batches, write a summary of the
+        // leases and propose the offset at which that summary starts.
         let batch_count = i64::try_from(leased_batches).unwrap_or(i64::MAX);
+        let summary_threshold = SUMMARY_AFTER.max(batch_count.saturating_mul(4));
         if leased_batches == 0 {
-            *pending = Some((lease_topic_end, log_end));
-        } else if uncommitted_records > SUMMARY_AFTER.max(batch_count.saturating_mul(4)) {
+            *pending_commit = Some((lease_topic_end, log_end));
+        } else if uncommitted_records > summary_threshold {
             match self.summarize() {
-                Ok(proposal) => *pending = proposal,
+                Ok(proposal) => *pending_commit = proposal,
                 Err(error) => {
                     tracing::debug!(%error, "cannot store a summary of the leases; will try again")
                 }
@@ -463,42 +487,48 @@ impl PopReviveService {
         batches
     }
 
-    /// Stores a summary of all leases, which makes the earlier records unnecessary. Returns the
-    /// queue offset of its first record and the log position after its last one, or `None` if there
-    /// is no complete summary.
+    /// Appends a summary of all current leases to the lease topic, which makes the earlier lease
+    /// records unnecessary.
+    ///
+    /// Returns the queue offset of the summary's first record, and the log position after its last
+    /// record. Returns `None` if there are no leases, or if the summary is incomplete because the
+    /// lease table has changed.
     fn summarize(&self) -> Result<Option<(i64, u64)>, PutError> {
-        let mut summary: Option<(i64, u64)> = None;
+        let mut summary_bounds: Option<(i64, u64)> = None;
         for topic_leases in self.state.pop_leases.all() {
-            // Hold the lock until the last record of this group and topic is appended, so that no
-            // other lease change is logged in the middle of their summary.
+            // Hold the lock until all leases of this group and topic are appended, so that no other
+            // change of these leases is logged in between.
             let Some(lease_queues) = topic_leases.lock() else {
                 return Ok(None);
             };
 
             let mut encoder = PopLeaseRecordEncoder::default();
 
-            // Stores the encoded changes as one record, and extends `summary` to include it.
-            let mut append = |encoder: &mut PopLeaseRecordEncoder| {
+            // Appends the content of `encoder` as one record, and extends `summary_bounds` to
+            // include that record.
+            let mut append_record = |encoder: &mut PopLeaseRecordEncoder| {
                 if let Some(appended) = leases::store(&self.state, encoder)? {
-                    let first = summary.map_or(appended.queue_offset, |(first, _)| first);
-                    summary = Some((first, appended.end_phy_offset));
+                    let first_offset = summary_bounds
+                        .map_or(appended.queue_offset, |(first_offset, _)| first_offset);
+                    summary_bounds = Some((first_offset, appended.end_phy_offset));
                 }
                 Ok::<(), PutError>(())
             };
 
-            for (id, leases) in &lease_queues.queues {
+            for (queue_id, leases) in &lease_queues.queues {
                 for change in leases.snapshot_changes() {
-                    encoder.push(&topic_leases.group, &topic_leases.topic, *id, &change);
+                    encoder.push(&topic_leases.group, &topic_leases.topic, *queue_id, &change);
                     if encoder.body().len() >= SUMMARY_BYTES {
-                        append(&mut encoder)?;
+                        append_record(&mut encoder)?;
                     }
                 }
             }
-            append(&mut encoder)?;
+            append_record(&mut encoder)?;
         }
 
+        // Write the appended records.
         self.state.store.drive();
-        Ok(summary)
+        Ok(summary_bounds)
     }
 }
 
@@ -511,15 +541,17 @@ pub(super) struct ExpiredPopReviver<'a> {
 }
 
 impl ExpiredPopReviver<'_> {
-    /// Copies the messages of these batches, and blocks until the copies are written. At most about
-    /// [`MAX_BYTES`] are copied; the other messages stay expired for the next call.
+    /// Copies the expired messages of `batches` to their retry or dead-letter topics, and blocks
+    /// until the copies are written. At most about [`MAX_BYTES`] are copied; the other messages
+    /// stay expired for the next call.
     ///
-    /// The leases of messages that are no longer in the log end without a copy. Messages that
-    /// cannot be read now are postponed, and reported as an error after the others are copied.
+    /// If a message is no longer in the log, its lease ends without a copy. If reading a message
+    /// fails, its lease is extended, and the read error is returned after the other messages are
+    /// copied.
     pub(super) fn run(&self, batches: &[ExpiredPopBatch]) -> Result<(), PutError> {
         let broker = self.broker;
         let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
-        let settings = broker.metadata.groups.find(group);
+        let group_config = broker.metadata.groups.find(group);
 
         let mut readable = Vec::new();
         let mut missing = Vec::new();
@@ -531,7 +563,7 @@ impl ExpiredPopReviver<'_> {
                 let message = (*queue, *batch, *offset);
                 // If the group was deleted, nobody will ever read a copy, so treat the message as
                 // missing.
-                let lookup = match settings {
+                let lookup = match group_config {
                     Some(_) => record_at(broker, &stored_topic, queue.id, *offset),
                     None => Ok(None),
                 };
@@ -543,11 +575,11 @@ impl ExpiredPopReviver<'_> {
                     }
                     Ok(_) => missing.push(message),
                     Err(error) => {
-                        let time = InvisibleTimeChange {
+                        let lease_extension = InvisibleTimeChange {
                             duration_ms: READ_RETRY_DELAY_MS,
                             keeps_reconsume_times: self.is_suspended(*queue, *batch),
                         };
-                        self.postpone(message, time)?;
+                        self.postpone(message, lease_extension)?;
                         read_result = Err(PutError::from(error));
                     }
                 }
@@ -562,8 +594,8 @@ impl ExpiredPopReviver<'_> {
             tracing::warn!(%group, %topic, messages, "messages that were not acknowledged are no longer in the log");
             self.release(&missing)?;
         }
-        if let Some(settings) = settings {
-            self.copy(&settings, &readable)?;
+        if let Some(group_config) = group_config {
+            self.copy(&group_config, &readable)?;
         }
         read_result
     }
@@ -614,9 +646,11 @@ impl ExpiredPopReviver<'_> {
         Ok(())
     }
 
-    /// Appends copies of expired messages to their retry or dead-letter topics, together with the
-    /// record that ends their leases, and waits until all are written. The copies precede that
-    /// record, so if the log is truncated in between, the messages are still on lease.
+    /// Copies expired messages to their retry or dead-letter topics, ends their leases, and waits
+    /// until the copies are written. `expired` pairs each message with its stored bytes.
+    ///
+    /// The copies are appended before the lease record that ends the leases. So if a truncation of
+    /// the log removes a copy, the original message is still on lease.
     fn copy(
         &self,
         settings: &SubscriptionGroupConfig,
@@ -628,12 +662,13 @@ impl ExpiredPopReviver<'_> {
         let broker = self.broker;
         let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
 
-        // Creating a topic blocks, so resolve all targets before the leases are locked.
+        // Look up the target topic of each copy before the leases are locked, because the lookup
+        // may create a topic, which blocks.
         let records = self.parse_records(expired);
         let lease_topic = on_demand_topic(broker, LEASE_TOPIC)?;
         let targets = self.redelivery_targets(settings, expired, &records)?;
 
-        let epoch = broker.pending_send_acks.epoch();
+        let ack_epoch = broker.pending_send_acks.epoch();
         let Some(mut lease_queues) = self.topic_leases.lock() else {
             return Ok(());
         };
@@ -668,15 +703,16 @@ impl ExpiredPopReviver<'_> {
                 | PutError::TopicTooLong(_)
                 | PutError::PropertiesTooLong(_)),
             ) => {
-                // One of the messages can never be stored. Copy them one by one, so that the others
-                // succeed.
+                // One of the messages can never be stored. Copy each message separately, so that
+                // the other messages are still copied.
                 drop(lease_queues);
                 return self.copy_singly(settings, expired, &error);
             }
             Err(error) => return Err(error),
         };
 
-        // The leases end now, but their offsets are committed only once the copies are durable.
+        // End the leases now. The consumer offset moves past an original message only later, once
+        // the copy is durable.
         for (((queue, _, offset), _), change) in expired.iter().zip(&changes) {
             if let (Some(change), Some(leases)) = (change, lease_queues.queues.get_mut(queue)) {
                 leases.apply(change);
@@ -685,11 +721,11 @@ impl ExpiredPopReviver<'_> {
         }
         drop(lease_queues);
 
-        if !broker.wait_written(appended.end_phy_offset, epoch) {
+        if !broker.wait_written(appended.end_phy_offset, ack_epoch) {
             return Err(PutError::Busy("the log was not written in time"));
         }
-        // Request the flush only after the write, which another thread may have done: a flush
-        // covers only what is already written.
+        // A flush covers only what is already written, and another thread may have been doing the
+        // write. So the flush is requested only after the wait above.
         broker.store.request_flush();
 
         let stats = &broker.node.stats;

@@ -54,9 +54,11 @@ impl AccessControlledRequest for SendBackRequest {
     }
 }
 
-/// Stores the message at the request's offset again, as a retry or as a dead letter. A read-only
-/// broker group first tries to hand the copy off to another broker group. If the consumer group has
-/// no retry queues, nothing is stored and the request succeeds.
+/// Handles a message that a consumer has failed to consume: stores a copy of the message at
+/// `request.phy_offset`, as a retry or as a dead letter.
+///
+/// If this broker group is read-only, it first tries to hand the copy off to another broker group.
+/// If the consumer group has no retry queues, nothing is stored and the request succeeds.
 ///
 /// Blocks, because it reads the record and waits until the copy is durable.
 pub(crate) fn send_back(
@@ -97,7 +99,8 @@ pub(crate) fn send_back(
         )));
     }
 
-    // Read the original message. The sender needs `Sub` on its topic.
+    // Read the original message. The client that sent the request needs the `Sub` permission on the
+    // message's topic.
     let principal = request.principal();
     let required_access = (request.code(), AclActionSet::SUB);
     let bytes = principal.read_message(broker, required_access, Some(group_name), offset)?;
@@ -111,27 +114,29 @@ pub(crate) fn send_back(
         )));
     };
 
-    // A dead letter is stored without a delay. A retry gets the requested delay level, or, if that
-    // is 0, one level more for each earlier retry.
+    // A dead letter is stored without a delay. A retry gets the requested delay level. A requested
+    // level of 0 leaves the choice to the broker, which raises the level with each retry.
     let max_reconsume_times = request.max_reconsume_times.unwrap_or(group.retry_max_times);
     let requested_level = request.delay_level;
     let is_dead_letter = record.reconsume_times >= max_reconsume_times || requested_level < 0;
-    let delay_level = match (is_dead_letter, requested_level) {
-        (true, _) => 0,
-        (false, 0) => FIRST_RETRY_LEVEL.saturating_add(record.reconsume_times),
-        (false, level) => level,
+    let delay_level = if is_dead_letter {
+        0
+    } else if requested_level == 0 {
+        FIRST_RETRY_LEVEL.saturating_add(record.reconsume_times)
+    } else {
+        requested_level
     };
     let properties = retry_properties(&record, delay_level);
 
-    // A read-only broker group may be about to be removed, and the removal waits until its retries
-    // and dead letters are consumed. So it stores the message only if no other broker group accepts
-    // it.
+    // A read-only broker group may be about to be removed. The removal waits until the group's
+    // retries and dead letters are consumed, so each new copy would delay it. Therefore, offer the
+    // copy to another broker group first.
     if !perm::is_writable(config.broker_permission) {
         let retry =
             retry_for_other_group(&retry_topic, group.retry_queue_nums, record, &properties);
 
-        // The copy is always sent to the retry topic. With a limit of 0, the other master turns it
-        // into a dead letter.
+        // Even a dead letter is handed off to the retry topic. A `retry_limit` of 0 makes the
+        // receiving master turn the copy into a dead letter.
         let retry_limit = if is_dead_letter {
             0
         } else {
@@ -149,8 +154,8 @@ pub(crate) fn send_back(
             create_group_topic(broker, &dead_letter_topic, DLQ_QUEUES, request.unit_mode)?;
     }
     if !target_topic.is_registered() {
-        // The topic may be new. Log its metadata before its first message, or the broker would not
-        // know the topic after a crash.
+        // The topic may be new. Write the topic's metadata to the state log before storing its
+        // first message, or the broker would not know the topic after a crash.
         broker
             .state_log
             .flush_metadata()
@@ -182,7 +187,8 @@ pub(crate) fn send_back(
 
     let appended_bytes = store_durably(broker, &message)?;
 
-    // A delayed retry is stored in the schedule topic until it is due, so it is counted there.
+    // Update the statistics. A delayed retry is stored in the schedule topic until it is due, so it
+    // counts as a message of that topic.
     let stats = &broker.node.stats;
     let stored_topic = if delay_level > 0 {
         SCHEDULE_TOPIC

@@ -50,7 +50,8 @@ impl SingleQueuePopContext<'_, '_> {
     /// Message records are appended to the result builder before they are leased. So after `None`
     /// or an error, the caller must discard the records that this call has appended.
     ///
-    /// `lease_queues` is the lock under which the caller has applied resets and commits.
+    /// `lease_queues` is the lock on the leases. The caller has applied the pending offset resets
+    /// and commits under this lock.
     pub(super) fn run(
         mut self,
         lease_queues: MutexGuard<'_, GroupTopicPopLeasesInner>,
@@ -72,7 +73,8 @@ impl SingleQueuePopContext<'_, '_> {
         }
 
         // The records that were read must fit into the memory budget before they are leased.
-        self.reserve(0)?;
+        let additional_bytes = 0;
+        self.reserve(additional_bytes)?;
 
         // Take the lock again, and lease the messages only if the decision still holds.
         let mut lease_queues = self
@@ -116,12 +118,14 @@ impl SingleQueuePopContext<'_, '_> {
         Ok(())
     }
 
-    /// Returns the first offset that was never delivered, and the decision which messages to read.
-    /// Releases the lock.
+    /// Decides which messages to read, and releases the lock `lease_queues`. Returns the queue's
+    /// first offset that was never delivered, and the decision.
     ///
-    /// If messages of an ordered queue have exhausted their retries, this moves them to the
-    /// dead-letter topic instead, and returns an error that makes the pop try again. A redelivery
-    /// blocks, so it also returns an error if blocking reads are not allowed.
+    /// Two cases end this attempt to pop:
+    /// - A redelivery is due, which may block on the disk, but blocking reads are not allowed. The
+    ///   result is [`PopAttemptOutcome::NeedsDisk`].
+    /// - Messages of an ordered queue have exhausted their retries. They are moved to the
+    ///   dead-letter topic, and the result is [`PopAttemptOutcome::TryAgain`].
     fn decide(
         &self,
         mut lease_queues: MutexGuard<'_, GroupTopicPopLeasesInner>,
@@ -137,9 +141,9 @@ impl SingleQueuePopContext<'_, '_> {
         match decision {
             OrderedPopDecision::Next(_) => {}
             OrderedPopDecision::Blocked => {
-                // Another consumer holds the queue, so this pop has to wait until that lease
-                // expires. If the clock was set back, that expiry may have been reported already,
-                // so schedule it again.
+                // Another consumer has a lease on the queue, so this pop has to wait until that
+                // lease expires. If the clock was set back, waiting pops may already have been
+                // woken for that expiry, so schedule the expiry again.
                 if let Some(expires_at) = leases.rearm_expiry_reports(now) {
                     broker.pop_leases.schedule_expiry(expires_at);
                 }
@@ -156,9 +160,9 @@ impl SingleQueuePopContext<'_, '_> {
                     .collect();
 
                 if !exhausted.is_empty() {
-                    // The reviver moves the exhausted messages to the dead-letter topic, and takes
-                    // the lock itself. That changes the leases, so the decision is stale
-                    // afterwards.
+                    // The reviver moves the exhausted messages to the dead-letter topic. It takes
+                    // the lock itself, so release the lock first. The move changes the leases,
+                    // which makes `decision` stale.
                     drop(lease_queues);
                     let reviver = ExpiredPopReviver {
                         broker,
@@ -177,8 +181,8 @@ impl SingleQueuePopContext<'_, '_> {
         Ok((leases.next_pop_offset(), decision))
     }
 
-    /// Adds as many undelivered messages as fit into the batch, starting at `draft.next_offset`,
-    /// and advances that offset past the messages that were examined. Adds none if it fails.
+    /// Adds as many undelivered messages to `draft` as fit, starting at `draft.next_offset`.
+    /// Advances that offset past the messages that were examined. On an error, no message is added.
     fn read_next(&mut self, draft: &mut BatchDraft) -> Result<(), PopAttemptOutcome> {
         let broker = self.result_builder.broker;
         let topic = self.stored_topic;
@@ -192,8 +196,8 @@ impl SingleQueuePopContext<'_, '_> {
             return Ok(());
         }
 
-        // Reserve the memory before reading from disk. Other reads are accounted for afterwards, in
-        // `run`.
+        // A blocking read may go to the disk, so reserve its memory in advance. For a non-blocking
+        // read, `run` reserves the memory afterwards.
         if self.allows_blocking_reads {
             let request = self
                 .result_builder
@@ -233,10 +237,11 @@ impl SingleQueuePopContext<'_, '_> {
         Ok(())
     }
 
-    /// Adds `messages` for redelivery, each given as its offset and its reconsume count. Blocks.
+    /// Reads the `messages` that are to be redelivered, and adds them to `draft`. Each is given as
+    /// its offset and its reconsume count. The reads may block on the disk.
     ///
     /// Several lite topics share one response, so a lite topic adds only its redeliveries. Any
-    /// other queue has the response to itself, and fills the rest of it with undelivered messages.
+    /// other queue is alone in its response, and fills the remaining room with new messages.
     fn read_redeliveries(
         &mut self,
         messages: &[(i64, u16)],
@@ -262,8 +267,8 @@ impl SingleQueuePopContext<'_, '_> {
             }
         }
 
-        // Fill up only if all redeliveries have fit. Otherwise new messages would overtake an
-        // unacknowledged one.
+        // Add new messages only if all redeliveries have fit. Otherwise a new message would
+        // overtake an unacknowledged one.
         let may_fill = !self.is_lite() && messages.len() < room && !self.result_builder.is_full();
         if may_fill && self.read_next(draft).is_ok() {
             // The new messages have a reconsume count of 0.
@@ -272,8 +277,8 @@ impl SingleQueuePopContext<'_, '_> {
         Ok(())
     }
 
-    /// Stores the lease on the records that the result builder holds from byte `records_start` on,
-    /// and adds them to the result as a batch.
+    /// Leases the messages of `draft`, and adds them to the pop's result as a batch. Their records
+    /// are already in the result builder, from byte `records_start` on.
     ///
     /// Returns the log position after the lease record, or `None` if the queue has no message
     /// available. Returns [`PopAttemptOutcome::TryAgain`] if nothing was leased but another attempt
@@ -297,7 +302,7 @@ impl SingleQueuePopContext<'_, '_> {
         }
 
         // Prepare the lease. This does not change `leases` yet.
-        let order = request
+        let order_info = request
             .order_attempt_id
             .clone()
             .map(|attempt_id| OrderedPopBatchInfo {
@@ -305,12 +310,15 @@ impl SingleQueuePopContext<'_, '_> {
                 reconsume_times: draft.reconsume_times.as_slice().into(),
             });
         let invisible_until = result_builder.invisible_until_ms();
-        let times = (result_builder.pop_time, invisible_until);
-        let Some(change @ PopLeaseChange::Leased { id, .. }) =
-            leases.lease(&draft.offsets, draft.next_offset, times, order)
-        else {
-            // There is no message to lease. If messages were skipped or lost, move past them and
-            // try again.
+        let pop_and_expiry_time = (result_builder.pop_time, invisible_until);
+        let Some(change @ PopLeaseChange::Leased { id: batch_id, .. }) = leases.lease(
+            &draft.offsets,
+            draft.next_offset,
+            pop_and_expiry_time,
+            order_info,
+        ) else {
+            // There is no message to lease. If the read has skipped messages or found some missing,
+            // advance the queue past them and try again.
             let is_unchanged = draft.next_offset == leases.next_pop_offset()
                 && draft.offsets_missing_from_log.is_empty();
             if is_unchanged {
@@ -321,10 +329,11 @@ impl SingleQueuePopContext<'_, '_> {
             return Err(PopAttemptOutcome::TryAgain);
         };
 
-        // A batch gets a later pop time if its id is already taken. But consumers build their
-        // receipt handles from the response's pop time, so only the first batch of a response may
-        // change that time. Leave any other such batch to a later pop.
-        if id.pop_time != result_builder.pop_time && !result_builder.batches.is_empty() {
+        // The id of a batch includes its pop time. If that id was already taken, the batch has been
+        // given a later pop time. But a response has only one pop time, from which consumers build
+        // all receipt handles. So only the first batch of a response may have a changed pop time.
+        // Any further batch with a changed pop time is left to a later pop.
+        if batch_id.pop_time != result_builder.pop_time && !result_builder.batches.is_empty() {
             return Err(PopAttemptOutcome::TryAgain);
         }
 
@@ -346,12 +355,12 @@ impl SingleQueuePopContext<'_, '_> {
                 (broker.store.max_offset(stored_topic, queue.id) - draft.next_offset).max(0);
         }
 
-        result_builder.pop_time = id.pop_time;
+        result_builder.pop_time = batch_id.pop_time;
         result_builder.message_count += draft.offsets.len();
         result_builder.batches.push(PoppedQueueBatch {
             lite_topic_queue_name: is_lite.then(|| topic.clone()),
             queue,
-            batch: id,
+            batch: batch_id,
             offsets: draft.offsets,
             reconsume_times: draft.reconsume_times.into(),
             record_byte_range: records_start..result_builder.records.len(),

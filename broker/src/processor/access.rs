@@ -242,7 +242,8 @@ impl RequiredPermission {
 
         let mut resources = self.named_resources(request);
         for resource in &mut resources {
-            // The same request code creates a group and updates an existing one.
+            // One request code both creates and updates a group. For an existing group, the request
+            // needs the permission to update.
             if resource.kind == AclResourceType::Group
                 && resource.actions == AclActionSet::CREATE
                 && group_exists(&resource.name)
@@ -250,9 +251,11 @@ impl RequiredPermission {
                 resource.actions = AclActionSet::UPDATE;
             }
 
-            // Accept `Sub` as an alternative, except on a topic that holds the messages of other
-            // topics. Accounts of `plain_acl.yml` need no alternative, because their `SUB` already
-            // includes `Get`.
+            // Some requests are also open to consumers, so `Sub` is accepted in place of their
+            // usual action. There are two exceptions:
+            // - A shared topic holds the messages of other topics, so `Sub` on it is not enough.
+            // - For accounts of `plain_acl.yml`, `SUB` already includes `Get`, so nothing needs to
+            //   be added.
             if self.allows_consumers && !authorizer.is_plain() && !is_shared_topic(&resource.name) {
                 resource.actions = resource.actions.or(AclActionSet::SUB);
             }
@@ -274,26 +277,30 @@ impl RequiredPermission {
         }
     }
 
-    /// Returns the topics and groups that `request` names, with the actions that it needs on them.
+    /// Returns the topics and groups that `request` names, each with the actions that the sender
+    /// must be allowed to perform on it.
     ///
     /// If the request concerns all topics or groups, or its ext fields lack a required name, the
     /// result has [`UNNAMED`] in place of the names.
     fn named_resources<'a>(&self, request: &'a RemotingCommand) -> AclResources<'a> {
-        if let AclResourceSource::Body(read) = self.resource_source {
-            // If the body cannot be read, the request will fail, and names nothing.
-            return read(self, &request.body)
+        if let AclResourceSource::Body(read_from_body) = self.resource_source {
+            // An unreadable body names no resources. That is safe, because the request will fail
+            // anyway.
+            return read_from_body(self, &request.body)
                 .unwrap_or_default()
                 .into_iter()
                 .collect();
         }
 
         // Most requests name their topic in the field `topic`. V2 headers have one-letter field
-        // names.
+        // names, and call that field `b`.
         let topic_field = match request.code {
             code::SEND_REPLY_MESSAGE_V2 => "b",
             code::GET_LITE_TOPIC_INFO | code::GET_LITE_CLIENT_INFO => "parentTopic",
             _ => "topic",
         };
+
+        // Only GET_CONSUME_STATS can also name a list of topics.
         let topic_list = if request.code == code::GET_CONSUME_STATS {
             request.ext("topicList").unwrap_or_default()
         } else {
@@ -321,8 +328,9 @@ impl RequiredPermission {
                     );
                 }
 
-                // Without any name, the sender needs the permission on all resources of this kind.
-                if resources.len() == previous_count && !self.resources_optional {
+                // If the request names no resource of this kind, the sender needs the permission on all of them.
+                let has_added_none = resources.len() == previous_count;
+                if has_added_none && !self.resources_optional {
                     resources.push(resource(kind, UNNAMED.into(), actions));
                 }
             };
@@ -490,11 +498,15 @@ pub(super) fn forwarded_address(
     signature.field(PRINCIPAL_ADDRESS)?.to_cow().parse().ok()
 }
 
-/// Authorizes a request by `needs`, its row in the table of requests, and writes an audit record if
-/// the request is administrative. Typed requests pass unchecked, because their handlers authorize
-/// them.
+/// Checks that the sender of `request` has the permissions that `needs` describes. `needs` is the
+/// entry for the request's code in the permission table. An administrative request that passes also
+/// gets an audit record.
 ///
-/// The handler must be given this same `request`, so that it serves exactly what was authorized.
+/// A *typed* request passes unchecked, because its handler authorizes the request after decoding
+/// it.
+///
+/// The caller must pass this same `request` to the handler, so that the handler serves exactly what
+/// was authorized.
 pub(super) fn check(
     authorizer: &Authorizer,
     principal: &Principal,
@@ -521,12 +533,13 @@ pub(super) fn check(
             .chain(target_user)
             .collect();
         let operation = (code::name(request.code), request.code);
+        let authorization_result = Ok(());
         audit(
             principal.address(),
             principal.user(),
             operation,
             &target_names.join(","),
-            &Ok(()),
+            &authorization_result,
         );
     }
     Ok(())

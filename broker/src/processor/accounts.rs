@@ -41,28 +41,28 @@ fn edit(
     ok()
 }
 
-/// UPDATE_AND_CREATE_ACL_CONFIG (50). Tools since 4.9.5 send the account in the body, older ones in
-/// fields.
+/// Serves UPDATE_AND_CREATE_ACL_CONFIG (50), which creates or updates an account. Upstream's tools
+/// send the account in the request body since 4.9.5, and in ext fields before that.
 pub(super) fn update_account(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let list = |name: &str| {
+    let list_field = |name: &str| {
         let text = request.ext(name).filter(|text| !text.is_empty())?;
         Some(text.split(',').map(str::to_owned).collect())
     };
-    let text = |name: &str| request.ext(name).map(str::to_owned);
+    let text_field = |name: &str| request.ext(name).map(str::to_owned);
 
     let account: PlainAccessConfig = if request.body.is_empty() {
         PlainAccessConfig {
             access_key: request.text("accessKey")?.to_owned(),
-            secret_key: text("secretKey"),
-            white_remote_address: text("whiteRemoteAddress"),
+            secret_key: text_field("secretKey"),
+            white_remote_address: text_field("whiteRemoteAddress"),
             admin: request.ext_bool("admin"),
-            default_topic_perm: text("defaultTopicPerm"),
-            default_group_perm: text("defaultGroupPerm"),
-            topic_perms: list("topicPerms"),
-            group_perms: list("groupPerms"),
+            default_topic_perm: text_field("defaultTopicPerm"),
+            default_group_perm: text_field("defaultGroupPerm"),
+            topic_perms: list_field("topicPerms"),
+            group_perms: list_field("groupPerms"),
         }
     } else {
         body(request)?

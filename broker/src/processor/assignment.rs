@@ -37,7 +37,7 @@ pub(super) async fn query_assignment(
     }
 
     let config = broker.node.config();
-    let mode = request_mode(&broker, &query.topic, &query.consumer_group);
+    let mode_setting = request_mode(&broker, &query.topic, &query.consumer_group);
     let Some(queues) = readable_queues(&broker, &query.topic).await else {
         return ok_text("{}".to_owned());
     };
@@ -47,7 +47,7 @@ pub(super) async fn query_assignment(
     let assigned_queues = if gets_all_queues {
         Some(queues.into_iter().collect())
     } else {
-        balanced_queues(&broker, &query, &mode, &queues)
+        balanced_queues(&broker, &query, &mode_setting, &queues)
     };
     let Some(assigned_queues) = assigned_queues else {
         return ok_text("{}".to_owned());
@@ -56,7 +56,7 @@ pub(super) async fn query_assignment(
     let assignment = |message_queue| MessageQueueAssignment {
         attachments: None,
         message_queue,
-        mode: mode.mode.clone(),
+        mode: mode_setting.mode.clone(),
     };
     ok_json(&QueryAssignmentResponseBody {
         message_queue_assignments: assigned_queues.into_iter().map(assignment).collect(),
@@ -183,13 +183,16 @@ impl AllocateStrategy {
     }
 }
 
-/// Returns the queues of the consumer `client_id` among `members` (upstream
+/// Divides `queues` among `members`, and returns the queues of the member `client_id` (upstream
 /// `QueryAssignmentProcessor`).
 ///
-/// `pop_share` is `None` for consumers that pull, which divide the queues by `strategy`. Consumers
-/// that pop can share queues, so each one also gets the queues of the `pop_share` members that
-/// follow it. If `pop_share` is not positive or covers all other members, they all share all
-/// queues.
+/// `pop_share` decides how far the members share queues:
+///
+/// - `None`: the members pull, so they share nothing. `strategy` divides the queues.
+/// - `Some(n)`: the members pop. Each member also gets the queues of its *neighbors*, the next `n`
+///   members in the list.
+/// - `Some(n)` where `n` is not positive or covers all other members: the members pop, and all of
+///   them share all queues.
 fn assign(
     strategy: AllocateStrategy,
     queues: &[MessageQueue],
@@ -226,26 +229,26 @@ fn assign(
         .collect()
 }
 
-/// SET_MESSAGE_REQUEST_MODE (401): sets whether a group pops or pulls a topic. Waits for the log,
-/// so it may block.
+/// SET_MESSAGE_REQUEST_MODE (401): sets whether a group pops or pulls a topic. Blocks until the
+/// change is in the state log.
 pub(crate) fn set_message_request_mode(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let mode: SetMessageRequestModeRequestBody = body(request)?;
-    if mode.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) {
+    let setting: SetMessageRequestModeRequestBody = body(request)?;
+    if setting.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) {
         return Err(RequestError::new(
             response_code::NO_PERMISSION,
             "retry topic is not allowed to set mode",
         ));
     }
-    if broker.metadata.topics.get(&mode.topic).is_none() {
-        return Err(RequestError::topic_absent(&mode.topic));
+    if broker.metadata.topics.get(&setting.topic).is_none() {
+        return Err(RequestError::topic_absent(&setting.topic));
     }
-    if ![POP, PULL].contains(&&*mode.mode) {
+    if ![POP, PULL].contains(&&*setting.mode) {
         return Err(invalid(format!(
             "the mode is {POP} or {PULL}, not {:?}",
-            mode.mode
+            setting.mode
         )));
     }
 
@@ -253,7 +256,7 @@ pub(crate) fn set_message_request_mode(
     if broker
         .metadata
         .groups
-        .find_or_create(&mode.consumer_group, auto_create)
+        .find_or_create(&setting.consumer_group, auto_create)
         .is_none()
     {
         return Err(RequestError::new(
@@ -263,13 +266,13 @@ pub(crate) fn set_message_request_mode(
     }
 
     tracing::info!(
-        topic = mode.topic,
-        group = mode.consumer_group,
-        mode = mode.mode,
+        topic = setting.topic,
+        group = setting.consumer_group,
+        mode = setting.mode,
         "set how the group consumes"
     );
     broker.change_state(|| {
-        broker.state_log.set_request_mode(mode);
+        broker.state_log.set_request_mode(setting);
         ok()
     })
 }

@@ -197,15 +197,16 @@ fn parts(change: &str) -> impl Iterator<Item = &str> {
     parts.filter(|part| !part.is_empty())
 }
 
-/// Applies the comma-separated changes in `change` (`+key=value` or `-key`) to the `current`
-/// attributes, and returns the result (upstream `AttributeUtil.alterCurrentAttributes`).
+/// Applies the comma-separated `changes` (`+key=value` or `-key`) to the `current` attributes, and
+/// returns the result (upstream `AttributeUtil.alterCurrentAttributes`). An empty string alters
+/// nothing.
 ///
-/// `find_spec` returns the rules for a key. `current` is `None` for a new topic or group, which may
-/// set unchangeable attributes but cannot remove any. An empty change alters nothing.
+/// `find_spec` returns the rules for a key. `current` is `None` while a topic or group is being
+/// created. Even unchangeable attributes may be set then, but no attribute may be removed.
 pub(super) fn alter(
     find_spec: fn(&str) -> Option<&'static AttributeSpec>,
     current: Option<Attributes>,
-    change: &str,
+    changes: &str,
 ) -> Result<Attributes, AttributeChangeError> {
     let spec_of = |key: &str| {
         find_spec(key).ok_or_else(|| AttributeChangeError::UnsupportedKey(key.to_owned()))
@@ -214,23 +215,23 @@ pub(super) fn alter(
 
     let is_new = current.is_none();
     let mut attributes = current.unwrap_or_default();
-    for part in parts(change) {
+    for part in parts(changes) {
         if let Some(pair) = part.strip_prefix('+') {
             let (key, value) = pair
                 .split_once('=')
                 .ok_or_else(|| AttributeChangeError::MissingValue(part.to_owned()))?;
-            let attribute = spec_of(key)?;
-            if !is_new && !attribute.is_changeable {
+            let spec = spec_of(key)?;
+            if !is_new && !spec.is_changeable {
                 return Err(unchangeable(key));
             }
-            (attribute.validate_value)(value)?;
+            (spec.validate_value)(value)?;
             attributes.insert(key.to_owned(), value.to_owned());
         } else if let Some(key) = part.strip_prefix('-') {
-            let attribute = spec_of(key)?;
+            let spec = spec_of(key)?;
             if is_new {
                 return Err(AttributeChangeError::RemovalAtCreation(key.to_owned()));
             }
-            if !attribute.is_changeable {
+            if !spec.is_changeable {
                 return Err(unchangeable(key));
             }
             if attributes.remove(key).is_none() {

@@ -64,40 +64,41 @@ impl AccessControlledRequest for HeartbeatData {
     }
 }
 
-/// Adds a remoting or gRPC client to its groups.
+/// Adds a remoting or gRPC client to the consumer and producer groups that its heartbeat names.
 ///
-/// Fails if the client tables have no room for one of the groups. The client still joins the
-/// others, so that its existing registrations do not expire.
+/// Fails if the memory limit for clients leaves no room for one of these memberships. The client is
+/// still added to the other groups, so that its existing memberships do not expire.
 pub(crate) fn register(
     broker: &Arc<BrokerState>,
     heartbeat: &Authorized<HeartbeatData>,
     info: &ClientChannelInfo,
 ) -> Result<(), RequestError> {
-    let ledger = &broker.clients.registration_memory;
-    let connection = info.connection_id;
+    let memory_ledger = &broker.clients.registration_memory;
+    let connection_id = info.connection_id;
 
-    // Each registration is first admitted by the ledger, which limits the memory of the client
-    // tables. All memberships must share the ledger's copy of the client id.
+    // `memory_ledger` enforces the memory limit, and must admit each membership before it is added.
+    // The ledger also keeps one copy of the client id, which all memberships of the client must
+    // share.
     let info = ClientChannelInfo {
-        client_id: ledger
-            .admit_client_id(connection, &info.client_id)
+        client_id: memory_ledger
+            .admit_client_id(connection_id, &info.client_id)
             .ok_or_else(no_room)?,
         ..info.clone()
     };
 
     let mut outcome = Ok(());
-    for data in &heartbeat.consumer_data_set {
-        let is_registered = ledger.admit_consumer(connection, data)
-            && register_consumer(broker, data, info.clone());
+    for consumer in &heartbeat.consumer_data_set {
+        let is_registered = memory_ledger.admit_consumer(connection_id, consumer)
+            && register_consumer(broker, consumer, info.clone());
         if !is_registered {
             outcome = Err(no_room());
         }
     }
 
-    for data in &heartbeat.producer_data_set {
-        let group = &data.group_name;
-        if ledger.admit(
-            connection,
+    for producer in &heartbeat.producer_data_set {
+        let group = &producer.group_name;
+        if memory_ledger.admit(
+            connection_id,
             ConnectionRegistrationItem::Producer(group.clone()),
         ) {
             broker.clients.producers.register(group, info.clone());
@@ -114,60 +115,63 @@ pub(crate) fn no_room() -> RequestError {
     RequestError::new(response_code::SYSTEM_BUSY, remark)
 }
 
-/// Adds a consumer to its group, creates the group's retry topic, and notifies the members if they
-/// must rebalance.
+/// Adds a consumer to its group, and creates the group's retry topic. Notifies the group's members
+/// if they must rebalance.
 ///
-/// Returns false only if there is no room for one of the subscriptions. If the group does not exist
-/// and cannot be created, the consumer is ignored and the result is true.
+/// Returns false only if the broker's memory limit for clients leaves no room for one of the
+/// consumer's subscriptions. If the group does not exist and cannot be created, the consumer is
+/// ignored, and the result is still true.
 fn register_consumer(
     broker: &Arc<BrokerState>,
-    data: &ConsumerData,
-    info: ClientChannelInfo,
+    consumer: &ConsumerData,
+    client_info: ClientChannelInfo,
 ) -> bool {
     let config = broker.node.config();
     let Some(group) = broker
         .metadata
         .groups
-        .find_or_create(&data.group_name, config.auto_create_subscription_group)
+        .find_or_create(&consumer.group_name, config.auto_create_subscription_group)
     else {
         tracing::debug!(
-            group = data.group_name,
+            group = consumer.group_name,
             "a heartbeat names a group that does not exist"
         );
         return true;
     };
 
-    // Only the master creates the retry topic. It gets this heartbeat too, and its slaves copy the
-    // topic from it.
+    // Only the master creates the retry topic. Consumers send their heartbeats to the master as
+    // well as to the slaves, and the slaves copy the topic from the master.
     if group.retry_queue_nums > 0 && broker.node.is_master() {
-        let topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{}", data.group_name);
+        let topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{}", consumer.group_name);
         let created = broker.metadata.topics.create_for_group(
             &topic,
             group.retry_queue_nums,
             perm::READ | perm::WRITE,
-            data.unit_mode,
+            consumer.unit_mode,
         );
         if let Err(error) = created {
             tracing::warn!(topic, %error, "cannot create the retry topic; the next heartbeat tries again");
         }
     }
 
-    let registration = broker.clients.consumers.register(data, info);
+    let registration = broker.clients.consumers.register(consumer, client_info);
 
-    // Forget which topics the group has consumed here, because it may no longer read all of them.
+    // The broker remembers which topics the group actively consumes. Clear that list if the group
+    // may have unsubscribed from one of them.
     if registration.may_have_unsubscribed_topic {
         broker
             .metadata
             .offsets
-            .clear_active_topics(&data.group_name);
+            .clear_active_topics(&consumer.group_name);
     }
     if registration.needs_rebalance && group.notify_consumer_ids_changed_enable {
-        notify_members(broker, &data.group_name);
+        notify_members(broker, &consumer.group_name);
     }
     registration.has_stored_all_subscriptions
 }
 
-/// UNREGISTER_CLIENT (35). It may name a producer group, a consumer group, or both.
+/// UNREGISTER_CLIENT (35): removes the client of this connection from a producer group, a consumer
+/// group, or both. An empty group name means that the request names no such group.
 pub(crate) fn unregister_client(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -184,7 +188,8 @@ pub(crate) fn unregister_client(
 
     let consumer_group = request.text_or_blank("consumerGroup");
 
-    // Free the memory that was accounted for the two registrations.
+    // Each group membership counts against a memory limit for clients. Release the share of both
+    // memberships.
     for registration in [
         ConnectionRegistrationItem::Producer(producer_group.to_owned()),
         ConnectionRegistrationItem::Consumer(consumer_group.to_owned()),

@@ -13,8 +13,9 @@ use crate::pull::cold_read_limits;
 const READ_AHEAD: i32 = 0;
 const NO_READ_AHEAD: i32 = 1;
 
-/// UPDATE_COLD_DATA_FLOW_CTR_CONFIG (2001): sets how many bytes individual groups may read from
-/// disk in 5 s. The body has lines of the form `group=bytes`.
+/// UPDATE_COLD_DATA_FLOW_CTR_CONFIG (2001): sets the cold-read threshold of individual consumer
+/// groups, which is the number of bytes that a group may read from disk in 5 s. The body has lines
+/// of the form `group=bytes`.
 pub(crate) fn update_group_config(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -41,7 +42,8 @@ pub(crate) fn update_group_config(
     }
 
     for (group, bytes) in thresholds {
-        if !broker.cold_reads.set_threshold(group, bytes) {
+        let has_room = broker.cold_reads.set_threshold(group, bytes);
+        if !has_room {
             return Err(RequestError::system_error(
                 "too many groups have a threshold of their own: remove some (2002)",
             ));

@@ -124,9 +124,12 @@ struct ConfigChanges<'a> {
 }
 
 impl<'a> ConfigChanges<'a> {
-    /// Sets each property in `trial_config`, and sorts the changes into those that take effect
-    /// immediately and those that need a restart. Unknown and inapplicable keys only get a remark.
-    /// Fails if a value is invalid.
+    /// Sets each property in `trial_config`, a copy of the configuration that serves to validate
+    /// the values. Fails if a value is invalid.
+    ///
+    /// Sorts the changes into `dynamic` ones, which take effect immediately, and `at_start` ones,
+    /// which need a restart. A key that is unknown or does not apply to this broker only gets a
+    /// remark.
     fn classify(
         broker: &BrokerState,
         properties: &'a Properties,
@@ -139,22 +142,26 @@ impl<'a> ConfigChanges<'a> {
                 .set(ConfigValueOrigin::Request, &property.key, &property.value)
                 .map_err(|error| RequestError::system_error(error.to_string()))?;
 
-            match (outcome, find_key(&property.key)) {
-                (SetConfigKeyOutcome::Set(key), Some(definition))
-                    if definition.mutability != ConfigKeyMutability::AtStart
-                        && !needs_restart(broker, trial_config, key) =>
-                {
-                    if definition.mutability == ConfigKeyMutability::Privileged {
-                        changes.privileged_key = Some(key);
+            match outcome {
+                SetConfigKeyOutcome::Set(key) => {
+                    let mutability =
+                        find_key(&property.key).map(|definition| &definition.mutability);
+                    let is_normally_dynamic =
+                        mutability.is_some_and(|m| *m != ConfigKeyMutability::AtStart);
+                    if is_normally_dynamic && !needs_restart(broker, trial_config, key) {
+                        if mutability == Some(&ConfigKeyMutability::Privileged) {
+                            changes.privileged_key = Some(key);
+                        }
+                        changes.dynamic.push((key, value));
+                    } else {
+                        changes.at_start.push((key, value));
                     }
-                    changes.dynamic.push((key, value));
                 }
-                (SetConfigKeyOutcome::Set(key), _) => changes.at_start.push((key, value)),
-                (SetConfigKeyOutcome::NotApplicable, _) => {
+                SetConfigKeyOutcome::NotApplicable => {
                     let remark = format!("{} has no effect on this broker", property.key);
                     changes.remarks.push(remark);
                 }
-                (SetConfigKeyOutcome::Unknown, _) => {
+                SetConfigKeyOutcome::Unknown => {
                     let remark = format!("{} is not a key of this broker", property.key);
                     changes.remarks.push(remark);
                 }
@@ -195,20 +202,21 @@ impl<'a> ConfigChanges<'a> {
     /// Writes all changes to the configuration file and applies the dynamic ones. Returns the
     /// remarks for the response. Blocks.
     ///
-    /// If the file cannot be written and any key needs a restart, this fails and changes nothing.
-    /// If all keys are dynamic, they are then changed in memory only.
+    /// If the file cannot be written, the outcome depends on the keys. If any key needs a restart,
+    /// this method fails and changes nothing. If all keys are dynamic, they are changed in memory
+    /// only.
     fn apply(self, broker: &Arc<BrokerState>) -> Result<Vec<String>, RequestError> {
         let Self {
-            dynamic,
+            dynamic: dynamic_changes,
             at_start: restart_changes,
             mut remarks,
             ..
         } = self;
 
-        // Write the file first: without it, a key that needs a restart would never take effect.
+        // Write the file first. A key that needs a restart takes effect only through the file.
         let write_result = broker
             .node
-            .write_config(restart_changes.iter().chain(&dynamic).copied());
+            .write_config(restart_changes.iter().chain(&dynamic_changes).copied());
         if let Err(reason) = &write_result {
             if let Some((key, _)) = restart_changes.first() {
                 return Err(RequestError::system_error(format!(
@@ -221,8 +229,9 @@ impl<'a> ConfigChanges<'a> {
         }
 
         broker.update_config(|config| {
-            for (key, value) in &dynamic {
-                // The trial configuration accepted the same value, so this cannot fail.
+            for (key, value) in &dynamic_changes {
+                // `classify` has already set this value in a copy of the configuration, so this
+                // cannot fail.
                 let _ = config.set(ConfigValueOrigin::Request, key, value);
             }
         });
@@ -230,7 +239,7 @@ impl<'a> ConfigChanges<'a> {
         for (key, _) in &restart_changes {
             remarks.push(format!("{key} takes effect after a restart"));
         }
-        if dynamic.iter().any(|(key, _)| *key == "listenPort") {
+        if dynamic_changes.iter().any(|(key, _)| *key == "listenPort") {
             let port = broker.node.listen_address().port();
             remarks.push(format!(
                 "listenPort is registered at once, but the broker listens on {port} until it restarts"
@@ -238,7 +247,12 @@ impl<'a> ConfigChanges<'a> {
         }
 
         // Log only the keys, because values may be passwords.
-        let keys = Vec::from_iter(dynamic.iter().chain(&restart_changes).map(|(key, _)| *key));
+        let keys = Vec::from_iter(
+            dynamic_changes
+                .iter()
+                .chain(&restart_changes)
+                .map(|(key, _)| *key),
+        );
         tracing::info!(
             keys = keys.join(","),
             remarks = (!remarks.is_empty()).then(|| remarks.join("; ")),

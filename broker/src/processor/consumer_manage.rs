@@ -128,11 +128,12 @@ enum ReaderStatus {
     New(ReaderStart),
 }
 
-/// Determines whether the request's consumer group is new to its topic, and if so, when it began to
-/// read.
+/// Determines whether the request's consumer group is a new or an established reader of the
+/// request's topic. For a new reader, also determines when it began to read.
 ///
-/// If this broker has no offsets of the group, it asks the masters of the topic's other broker
-/// groups. The group is new only if all of them respond and none knows it as an established reader.
+/// If this broker has no offsets of the consumer group, it asks the masters of the other broker
+/// groups that have the topic. The consumer group is new only if all these masters respond, and
+/// none of them reports it as established.
 async fn reader_status(
     broker: &BrokerState,
     request: &RemotingCommand,
@@ -140,27 +141,28 @@ async fn reader_status(
     let group = request.text("consumerGroup")?;
     let topic = request.text("topic")?;
 
-    // This broker cannot tell while its own offsets are incomplete.
+    // The status cannot be determined while this broker's own consumer offsets are incomplete.
     if ensure_offsets_known(broker).is_err() || broker.metadata_sync.is_initial_copy() {
         return Ok(ReaderStatus::Unknown);
     }
 
     // Reuse an earlier finding that the group is new.
-    let readers = &broker.clients.new_readers;
+    let new_readers = &broker.clients.new_readers;
     let clock = &broker.node.clock;
-    if let Some(start) = readers.get(group, topic, clock.monotonic()) {
+    if let Some(start) = new_readers.get(group, topic, clock.monotonic()) {
         return Ok(ReaderStatus::New(start));
     }
-    // A group with offsets for the topic is established. So is the reader of a retry topic, because
-    // all its messages are meant for the group, however new the group is.
+
+    // A consumer group with offsets for the topic is established. The reader of a retry topic
+    // always counts as established, because even a new group must read all its retry messages.
     if broker.metadata.offsets.offsets(group, topic).is_some()
         || topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)
     {
         return Ok(ReaderStatus::Established);
     }
 
-    // Do not ask the other broker groups about an unknown topic or an invalid group, or if the
-    // client wants only a stored offset.
+    // Asking the other broker groups is pointless if the topic is unknown, if the consumer group's
+    // name is invalid, or if the client wants only a stored offset (`setZeroIfNotFound=false`).
     if broker.metadata.topics.get(topic).is_none()
         || validate_group(group).is_err()
         || request.ext_bool("setZeroIfNotFound") == Some(false)
@@ -168,8 +170,8 @@ async fn reader_status(
         return Ok(ReaderStatus::Unknown);
     }
 
-    // The group began to read when it subscribed, not now: a consumer that was started before its
-    // topic existed finds this broker only much later.
+    // Take the time of the subscription as the start of reading, rather than the current time. A
+    // consumer that was started before its topic existed finds this broker only much later.
     let members = broker.clients.consumers.group(group);
     let subscribed_at = members.and_then(|members| members.subscribed_at_ms(topic, &**clock));
     let mut start = ReaderStart {
@@ -201,10 +203,11 @@ async fn reader_status(
         return Ok(ReaderStatus::Unknown);
     }
 
-    // The group is new everywhere. Its start is the earliest time at which any broker group saw it.
+    // The consumer group is new on all broker groups. Its start is the earliest start that any of
+    // them has recorded.
     let peer_start_times = answers.into_iter().filter_map(|answer| answer?.began_at_ms);
     start.time_ms = peer_start_times.fold(start.time_ms, i64::min);
-    readers.insert(group, topic, start, clock.monotonic());
+    new_readers.insert(group, topic, start, clock.monotonic());
     Ok(ReaderStatus::New(start))
 }
 
@@ -276,13 +279,14 @@ pub(super) fn answer_peer_question(
 /// which this broker wants the group to start, or it is QUERY_NOT_FOUND, which lets the client
 /// choose.
 ///
-/// A [fork](broker_core::forks) is the point at which the log once lost its tail. Offsets past it
-/// may refer to lost messages.
+/// If the log once lost its tail, that point is called a [fork](broker_core::forks). An offset past
+/// a fork may refer to lost messages, so the broker rewinds consumers with such offsets to the
+/// fork.
 fn start_offset(
     broker: &BrokerState,
     principal: &Principal,
     request: &RemotingCommand,
-    reader: ReaderStatus,
+    reader_status: ReaderStatus,
 ) -> RequestHandlerResult {
     ensure_offsets_known(broker)?;
     let group = request.text("consumerGroup")?;
@@ -303,8 +307,9 @@ fn start_offset(
     }
 
     if let Some(offset) = broker.metadata.offsets.query(group, topic, queue_id) {
-        // Record that the client got this offset from the broker, so that it is not rewound to a
-        // fork. That does not apply if the offset itself may refer to lost messages.
+        // Record that the client got this offset from the broker, so that the client is not rewound
+        // to a fork when it uses the offset. Skip this if the stored offset itself may refer to
+        // lost messages.
         let forks = broker.state_log.forks();
         if !forks.is_commit_unproven(group, topic, queue_id) {
             forks.offer(principal.address(), topic, queue_id, offset);
@@ -319,41 +324,50 @@ fn start_offset(
         ));
     }
 
-    // Choose a start offset. An empty queue has only one.
-    let (min, max) = broker.store.offset_range(topic, queue_id)?;
-    if min >= max {
-        return offset_response(max);
+    // Choose a start offset. If the queue is empty, its end is the only choice.
+    let (min_offset, max_offset) = broker.store.offset_range(topic, queue_id)?;
+    if min_offset >= max_offset {
+        return offset_response(max_offset);
     }
 
-    // The group reads the whole queue if the queue is young, if it was added to a topic that the
-    // group already reads, or if its first message was stored after the group began to read.
-    let reads_from_start = match reader {
-        ReaderStatus::Unknown => min <= 0 && broker.is_in_memory(topic, queue_id, 0)? == Some(true),
+    // Decide whether the group should read the queue from its start.
+    let reads_from_start = match reader_status {
+        // Yes if the queue is young, which means that its very first message is still in memory.
+        ReaderStatus::Unknown => {
+            min_offset <= 0 && broker.is_in_memory(topic, queue_id, 0)? == Some(true)
+        }
+        // Yes, because the queue was added to a topic that the group already reads.
         ReaderStatus::Established => true,
+        // Yes if the queue's first message was stored after the group began to read.
         ReaderStatus::New(start) => {
             let stored_at = broker.store.earliest_store_time(topic, queue_id)?;
-            let first_entries = broker.store.query_consume_queue(topic, queue_id, min, 1)?;
+            let first_entries = broker
+                .store
+                .query_consume_queue(topic, queue_id, min_offset, 1)?;
             first_entries.first().is_some_and(|(phy_offset, _, _)| {
                 start.precedes(stored_at, phy_offset.unsigned_abs())
             })
         }
     };
     if reads_from_start {
-        return offset_response(min.max(0));
+        return offset_response(min_offset.max(0));
     }
 
-    // Soon after a fork, a group without an offset may be a running one whose offsets were lost. If
-    // its members chose the end of the queue, they would skip the messages since the fork. So they
-    // start at the fork instead.
+    // Soon after a fork, a group without an offset may be a running group whose offsets were lost.
+    // If its members started at the end of the queue, they would skip the messages stored since the
+    // fork. So such members are told to start at the fork.
     let forks = broker.state_log.forks();
     let members = broker.clients.consumers.group(group);
-    let starts_at_end = members.is_some_and(|members| members.starts_at_end());
+    let members_start_at_end = members.is_some_and(|members| members.starts_at_end());
     match forks.recent_end(topic, queue_id, broker.node.clock.now_ms()) {
-        Some(fork_end) if starts_at_end => return offset_response(fork_end.clamp(min, max)),
-        // The client chooses its first offset. The group is not exempted, so an offset past the
-        // fork is still rewound.
+        Some(offset_at_fork) if members_start_at_end => {
+            return offset_response(offset_at_fork.clamp(min_offset, max_offset));
+        }
+        // The members do not start at the end, so let the client choose its first offset. If that
+        // offset is past the fork, the client is still rewound.
         Some(_) => {}
-        // Without a recent fork, this is a new group, so it has no offsets from lost messages.
+        // Without a recent fork, the group is really new. It cannot have read lost messages, so it
+        // never needs to be rewound.
         None => broker.state_log.exempt_from_forks(group, topic, queue_id),
     }
     Err(not_found(
@@ -382,9 +396,10 @@ fn offset_response(offset: i64) -> RequestHandlerResult {
 
 /// UPDATE_CONSUMER_OFFSET (15): commits a group's offset in a queue.
 ///
-/// The sender is a consumer, a tool, or a slave that passes on a commit that it has accepted in
-/// place of this master. A slave adds how far it has applied the log, and the master's offset that
-/// the commit has replaced (the base offset).
+/// The sender is a consumer, a tool, or a slave. A slave accepts commits while its master is
+/// unavailable, and passes them on later. It adds two fields to such a commit:
+/// - the position up to which the slave has applied the state log;
+/// - the base offset, which is the master's offset that the slave had before the commit.
 pub(crate) fn update_consumer_offset(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -403,7 +418,9 @@ pub(crate) fn update_consumer_offset(
             "this master is cut off from its group, and may have been replaced",
         ));
     }
-    // Reject a slave's commit if it may be older than a deletion or reset, which it would undo.
+
+    // A slave's commit may predate the deletion of a topic or group, or an offset reset. Reject
+    // such a commit, because it would undo the deletion or reset.
     let slave_position = request.optional_number(metadata_sync::STATE_LOG_POSITION)?;
     if slave_position.is_some_and(|position| broker.state_log.is_stale(position)) {
         return Err(RequestError::system_error(
@@ -422,15 +439,17 @@ pub(crate) fn update_consumer_offset(
         connection_id: connection.id(),
         address: principal.address(),
     };
-    // Limit the offset to a fork of the log that the consumer has not crossed yet, so that it skips
-    // no messages. A slave has already done that for a commit that it passes on.
+    // If the log once lost its tail (a "fork"), the consumer's offset may count lost messages.
+    // `limit_commit` then lowers the offset to the fork, so that no new message is skipped. A slave
+    // has already done this for the commits that it passes on.
     let offset = match slave_position {
         Some(_) => offset,
         None => consumer.limit_commit(broker, offset),
     };
 
-    // A slave's commit must not undo progress that consumers have made here since. So it may only
-    // move the offset forward if the offset differs from the base offset, or if the group pops.
+    // A slave's commit must not undo progress that consumers have made on this master in the
+    // meantime. Such progress is possible if the stored offset is no longer the base offset, or if
+    // the group consumes by popping. In these cases, the commit may only move the offset forward.
     if let Some(base_offset) = request.optional_number::<i64>(metadata_sync::BASE_OFFSET)? {
         let has_changed_here = offsets
             .query(group, topic, queue_id)
@@ -443,8 +462,9 @@ pub(crate) fn update_consumer_offset(
 
     match offsets.commit(group, topic, queue_id, offset) {
         OffsetCommitOutcome::Stored => {
-            // If a group pops but has no members, the commit comes from a tool and is a reset, so
-            // the leases must follow it. A commit from a member only reports its progress.
+            // A commit for a popping group without members comes from a tool that resets the
+            // offset. The leases on the popped messages must then be reset too. A commit from a
+            // member only reports that member's progress.
             if broker.pop_leases.find(group, topic).is_some()
                 && broker.clients.consumers.group(group).is_none()
             {
@@ -457,15 +477,15 @@ pub(crate) fn update_consumer_offset(
     }
 }
 
-/// Checks that the group, the topic and the queue of an offset commit exist.
+/// Checks that the consumer group, the topic and the queue that an offset commit names all exist.
 fn check_commit_target(
     broker: &BrokerState,
     group: &str,
     topic: &str,
     queue_id: i32,
 ) -> Result<(), RequestError> {
-    // A slave cannot create a group. But while the master is unavailable, it accepts the offsets of
-    // a group that the master would create automatically.
+    // A slave takes commits while its master is unavailable, but cannot create a consumer group. So
+    // it accepts an unknown group if the master would create that group automatically.
     let accepts_unknown_groups =
         !broker.node.is_master() && broker.node.config().auto_create_subscription_group;
     let is_group_accepted = broker.metadata.groups.find(group).is_some()
@@ -484,7 +504,8 @@ fn check_commit_target(
         ));
     };
 
-    // A queue that was removed by shrinking the topic keeps its offset, and still accepts commits.
+    // The queue must exist, or the group must already have an offset for it. The latter case covers
+    // a queue that was removed by shrinking the topic.
     let config = &stored_topic.config;
     let queue_count = config.read_queue_nums.max(config.write_queue_nums);
     let offsets = &broker.metadata.offsets;
@@ -578,14 +599,16 @@ fn still_leads(broker: &BrokerState, term: u64, epoch: u64) -> bool {
 
 /// LOCK_BATCH_MQ (41): grants or renews queue locks, and returns the queues that the client holds.
 ///
-/// Consumers trust a lock for 30 s, even across a change of master. So in a group that elects its
-/// master, the response waits until new locks are durable in the log, where the next master finds
-/// them.
+/// A consumer relies on a lock for 30 s, even if the master changes in that time. So if the broker
+/// group elects its master, the response waits until new locks are durable in the log. The next
+/// master finds the locks there.
 pub(crate) async fn lock_batch_mq(
     broker: Arc<BrokerState>,
     request: RemotingCommand,
 ) -> RequestHandlerResult {
-    let lock: LockBatchRequestBody = body(&request)?;
+    let lock_request: LockBatchRequestBody = body(&request)?;
+
+    // Remember the current epoch and term, to detect below whether the master has changed.
     let epoch = broker.pending_send_acks.epoch();
     let term = broker.node.role.current().term;
     if broker.node.elects_master() {
@@ -593,27 +616,28 @@ pub(crate) async fn lock_batch_mq(
     }
 
     let locked_queues = broker.clients.locks.try_lock_batch(
-        &lock.consumer_group,
-        &lock.mq_set,
-        &lock.client_id,
+        &lock_request.consumer_group,
+        &lock_request.mq_set,
+        &lock_request.client_id,
         broker.node.clock.monotonic(),
     );
 
-    // A master that may have been replaced must not confirm locks, because its successor may grant
-    // them to other consumers.
+    // If this master may have been replaced, it must not report the locks as granted. Its successor
+    // may grant the same locks to other consumers.
     if broker.node.elects_master() && !still_leads(&broker, term, epoch) {
         return Err(DurabilityWaitError::Unconfirmed.into());
     }
 
-    // If any grant may not be durable yet, flush the log and wait for it before responding.
-    if let Some(grants) = broker.clients.locks.unconfirmed_grants() {
+    // If any granted lock may not be durable yet, flush the state log, and respond only when the
+    // log is durable.
+    if let Some(grant_count) = broker.clients.locks.unconfirmed_grants() {
         run_blocking(&broker, move |broker| {
             broker
                 .state_log
                 .flush()
                 .map_err(DurabilityWaitError::from)?;
             broker.wait_durable(broker.store.appended_offset(), epoch)?;
-            broker.clients.locks.confirm_grants(grants);
+            broker.clients.locks.confirm_grants(grant_count);
             Ok(())
         })
         .await?;

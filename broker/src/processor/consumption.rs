@@ -25,8 +25,11 @@ pub(super) const TOPIC_LIST_SEPARATOR: char = ';';
 /// for.
 const MAX_QUEUE_ENTRIES: i32 = 4096;
 
-/// GET_CONSUME_STATS (208): a group's offsets and consumption rate, in the topic `topic`, in the
-/// topics of `topicList`, or else in all its topics. Reads timestamps of messages, so it may block.
+/// GET_CONSUME_STATS (208): a consumer group's offsets and consumption rate. The response covers
+/// the topic in the field `topic`. If that field is empty, it covers the topics in `topicList`. If
+/// both are empty, it covers all topics of the group.
+///
+/// Reads timestamps of messages, so it may block.
 pub(crate) fn get_consume_stats(
     broker: &Arc<BrokerState>,
     principal: &Principal,
@@ -46,19 +49,22 @@ pub(crate) fn get_consume_stats(
         (topic, _) => BTreeSet::from([topic.to_owned()]),
     };
 
-    // A group that consumes lite topics reports their lag under the parent topic.
+    // A group that consumes lite topics is bound to their parent topic. Report the lag in the lite
+    // topics if the request covers that parent topic.
     let mut stats = ConsumeStats::default();
     let wants_all_topics = requested_topic.is_empty() && requested_list.is_empty();
     let is_requested = |parent: String| wants_all_topics || topics.contains(&parent);
+    let min_ranking_len = 0;
     if bound_parent(broker, group).is_some_and(is_requested)
-        && let Some(lag) = LiteConsumerGroupLag::of(broker, group, 0)
+        && let Some(lag) = LiteConsumerGroupLag::of(broker, group, min_ranking_len)
     {
         let lag = lag.require_times()?;
         stats.lite_lag = Some(lag.unacked_message_count);
         stats.lite_lag_ms = Some(lag.age_ms(broker.node.clock.now_ms()));
         stats.consume_tps = broker.node.stats.group_tps(&lag.parent_topic, group);
 
-        // The ranking reveals the names of lite topics, so it needs a permission on their parent.
+        // The list of the lite topics with the most lag reveals their names. So the caller needs
+        // permission to inspect the parent topic.
         if principal.may(request.code, inspect_resource(&lag.parent_topic)) {
             stats.lite_lag_top_k = lag.top_lite_topics_by_count;
         }
@@ -74,12 +80,13 @@ pub(crate) fn get_consume_stats(
     ok_keyed(request, &stats)
 }
 
-/// GET_BROKER_CONSUME_STATS (317): the statistics of all groups. May block.
+/// GET_BROKER_CONSUME_STATS (317): the offsets and the lag of every consumer group, topic by topic.
+/// With the flag `isOrder`, only ordered topics are included. May block.
 pub(crate) fn get_broker_consume_stats(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let is_order_only = request.flag("isOrder");
+    let only_ordered_topics = request.flag("isOrder");
     let mut list = ConsumeStatsList {
         broker_addr: Some(broker.node.address()),
         ..ConsumeStatsList::default()
@@ -88,11 +95,11 @@ pub(crate) fn get_broker_consume_stats(
     let scanner = BacklogScanner::new(broker);
     for group in broker.metadata.groups.names() {
         let mut group_stats = Vec::new();
-        for name in ConsumerGroupTopics::of(broker, &group).in_statistics() {
-            let Some(topic) = broker.metadata.topics.get(&name) else {
+        for topic_name in ConsumerGroupTopics::of(broker, &group).in_statistics() {
+            let Some(topic) = broker.metadata.topics.get(&topic_name) else {
                 continue;
             };
-            if is_order_only && !topic.config.order {
+            if only_ordered_topics && !topic.config.order {
                 continue;
             }
 
@@ -102,14 +109,17 @@ pub(crate) fn get_broker_consume_stats(
                 list.total_diff += offsets.lag();
 
                 // Messages are in flight if they were pulled but not committed yet.
-                list.total_inflight_diff += offsets.pull_offset.unwrap_or(offsets.consumer_offset)
-                    - offsets.consumer_offset;
+                let pull_offset = offsets.pull_offset.unwrap_or(offsets.consumer_offset);
+                list.total_inflight_diff += pull_offset - offsets.consumer_offset;
             }
             group_stats.push(stats);
         }
 
-        // The lag in lite topics gets an entry of its own.
-        if !is_order_only && let Some(lag) = LiteConsumerGroupLag::of(broker, &group, 0) {
+        // If the group consumes lite topics, add one more entry with its total lag in these topics.
+        let min_ranking_len = 0;
+        if !only_ordered_topics
+            && let Some(lag) = LiteConsumerGroupLag::of(broker, &group, min_ranking_len)
+        {
             group_stats.push(ConsumeStats {
                 lite_lag: Some(lag.unacked_message_count),
                 ..ConsumeStats::default()
@@ -125,8 +135,9 @@ pub(crate) fn get_broker_consume_stats(
 
 /// Adds the offsets of each queue of `topic`, and the group's consumption rate, to `stats`.
 ///
-/// Stock tools compute the lag by subtracting the consumer offset from the broker offset. So the
-/// reported consumer offset skips the next messages if the group's tag filter excludes them.
+/// Stock tools compute the lag by subtracting the consumer offset from the broker offset. Messages
+/// that the group's tag filter excludes should not count as lag. So the reported consumer offset is
+/// the committed offset, advanced past any excluded messages that directly follow it.
 fn add_consume_stats(
     broker: &BrokerState,
     scanner: &BacklogScanner<'_>,
@@ -134,31 +145,33 @@ fn add_consume_stats(
     topic: &Topic,
     stats: &mut ConsumeStats,
 ) -> Result<(), RequestError> {
-    let name = topic.name();
-    let leases = broker.pop_leases.find(group, name);
-    let filter = scanner.filter(group, name);
+    let topic_name = topic.name();
+    let leases = broker.pop_leases.find(group, topic_name);
+    let filter = scanner.filter(group, topic_name);
 
     for queue_id in 0..topic.config.read_queue_nums {
-        let (_, broker_offset) = broker.store.offset_range(name, queue_id)?;
-        let committed = broker.metadata.offsets.query(group, name, queue_id);
+        let (_, broker_offset) = broker.store.offset_range(topic_name, queue_id)?;
+        let committed_offset = broker.metadata.offsets.query(group, topic_name, queue_id);
         let backlog = scanner.scan(
-            (name, queue_id),
+            (topic_name, queue_id),
             &filter,
-            committed.unwrap_or(0)..broker_offset,
+            committed_offset.unwrap_or(0)..broker_offset,
         )?;
         let consumer_offset = backlog.first_offset;
+
+        // The number of messages after `consumer_offset` that the filter excludes.
         let filtered_count = broker_offset - consumer_offset - backlog.message_count;
 
-        // The pull offset is the end of the delivered messages, so it is at least the consumer
-        // offset.
+        // The pull offset is the offset after the last message that was delivered to the group. It
+        // is never reported as less than the consumer offset.
         let recorded_pull_offset = broker
             .metadata
             .offsets
-            .query_pull_offset(group, name, queue_id)
+            .query_pull_offset(group, topic_name, queue_id)
             .unwrap_or(0)
             .max(consumer_offset);
-        // The recorded pull offset is lost in a restart, but leases are not. So also use the leases
-        // of a group that pops.
+        // A restart loses the recorded pull offset. For a group that pops, the pop leases survive
+        // the restart and also show how far messages were delivered.
         let pop_offset = leases
             .as_ref()
             .and_then(|leases| next_pop_offset(leases, queue_id));
@@ -169,7 +182,7 @@ fn add_consume_stats(
             0 => 0,
             offset => broker
                 .store
-                .store_time_at(name, queue_id, offset - 1)?
+                .store_time_at(topic_name, queue_id, offset - 1)?
                 .unwrap_or(0)
                 .max(0),
         };
@@ -182,12 +195,12 @@ fn add_consume_stats(
             filtered_count: (filtered_count > 0).then_some(filtered_count),
         };
         stats.offset_table.insert(
-            MessageQueue::new(name, broker.node.name(), queue_id),
+            MessageQueue::new(topic_name, broker.node.name(), queue_id),
             offsets,
         );
     }
 
-    stats.consume_tps += broker.node.stats.group_tps(name, group);
+    stats.consume_tps += broker.node.stats.group_tps(topic_name, group);
     Ok(())
 }
 
@@ -274,57 +287,67 @@ fn subscription(broker: &BrokerState, group: &str, topic: &str) -> Option<Subscr
     Some((*broker.clients.consumers.group(group)?.subscription(topic)?).clone())
 }
 
-/// QUERY_CONSUME_TIME_SPAN (303): for each queue, the store times of its first, its last and the
-/// last consumed message, and the age of the oldest unconsumed message. The time of a missing
-/// message is -1.
+/// QUERY_CONSUME_TIME_SPAN (303): reports four values for each queue of a topic:
+///
+/// - the store time of the first message;
+/// - the store time of the last message;
+/// - the store time of the last message that the group has consumed;
+/// - the age of the oldest message that the group has not consumed.
+///
+/// The store time of a missing message is -1.
 ///
 /// Reads timestamps of messages, so it may block.
 pub(crate) fn query_consume_time_span(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let name = request.text("topic")?;
+    let topic_name = request.text("topic")?;
     let group = request.text("group")?;
     let topic = broker
         .metadata
         .topics
-        .get(name)
-        .ok_or_else(|| RequestError::topic_absent(name))?;
+        .get(topic_name)
+        .ok_or_else(|| RequestError::topic_absent(topic_name))?;
     let store = &broker.store;
-    store.load_queues([name])?;
+    store.load_queues([topic_name])?;
 
-    let time_at = |queue_id, offset| {
-        let time = store.store_time_at(name, queue_id, offset);
+    let store_time_at = |queue_id, offset| {
+        let time = store.store_time_at(topic_name, queue_id, offset);
         time.map(|time| time.unwrap_or(-1))
     };
 
     let scanner = BacklogScanner::new(broker);
-    let filter = scanner.filter(group, name);
+    let filter = scanner.filter(group, topic_name);
 
     let queue_time_span = |queue_id| -> Result<QueueTimeSpan, RequestError> {
-        let max_offset = store.max_offset(name, queue_id);
-        let min_time = store.earliest_store_time(name, queue_id)?;
+        let max_offset = store.max_offset(topic_name, queue_id);
+        let min_time = store.earliest_store_time(topic_name, queue_id)?;
         let max_time = if max_offset > 0 {
-            time_at(queue_id, max_offset - 1)?
+            store_time_at(queue_id, max_offset - 1)?
         } else {
             -1
         };
 
-        // The group's next message is the first after its committed offset that passes its filter.
+        // The group consumes next the first message that passes its filter, at or after its
+        // committed offset.
         let committed_offset = broker
             .metadata
             .offsets
-            .query(group, name, queue_id)
+            .query(group, topic_name, queue_id)
             .unwrap_or(0);
-        let backlog = scanner.scan((name, queue_id), &filter, committed_offset..max_offset)?;
+        let backlog = scanner.scan(
+            (topic_name, queue_id),
+            &filter,
+            committed_offset..max_offset,
+        )?;
         let next_offset = backlog.first_offset;
         let consume_time = if next_offset > 0 {
-            time_at(queue_id, next_offset - 1)?
+            store_time_at(queue_id, next_offset - 1)?
         } else {
             min_time
         };
-        let delay = if backlog.message_count > 0 {
-            broker.node.clock.now_ms() - time_at(queue_id, next_offset)?
+        let unconsumed_age_ms = if backlog.message_count > 0 {
+            broker.node.clock.now_ms() - store_time_at(queue_id, next_offset)?
         } else {
             0
         };
@@ -332,10 +355,10 @@ pub(crate) fn query_consume_time_span(
         Ok(QueueTimeSpan {
             consume_time_stamp: consume_time,
             consume_time_stamp_str: Some(time_text(consume_time)),
-            delay_time: delay,
+            delay_time: unconsumed_age_ms,
             max_time_stamp: max_time,
             max_time_stamp_str: Some(time_text(max_time)),
-            message_queue: MessageQueue::new(name, broker.node.name(), queue_id),
+            message_queue: MessageQueue::new(topic_name, broker.node.name(), queue_id),
             min_time_stamp: min_time,
             min_time_stamp_str: Some(time_text(min_time)),
         })
@@ -399,9 +422,9 @@ fn clone_offsets(broker: &BrokerState, request: &RemotingCommand) -> RequestHand
     ok()
 }
 
-/// QUERY_CONSUME_QUEUE (321): up to `count` entries of a consume queue, from offset `index` on. If
-/// the request names a group, the response also has its subscription. Reads queue files, so it may
-/// block.
+/// QUERY_CONSUME_QUEUE (321): up to `count` entries of a consume queue, starting at the queue
+/// offset `index`. If the request names a consumer group, the response also contains that group's
+/// subscription to the topic. Reads queue files, so it may block.
 pub(crate) fn query_consume_queue(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -425,8 +448,8 @@ pub(crate) fn query_consume_queue(
     if !group.is_empty() {
         response.subscription_data = subscription(broker, group, topic);
 
-        // `filter_data` is the group's compiled filter as JSON in upstream. This broker always
-        // reports `null` for a subscribed group.
+        // Upstream puts the JSON of the group's compiled filter into `filter_data`. This broker
+        // always sends the text `null` instead, if the group has a subscription.
         response.filter_data = Some(match &response.subscription_data {
             None => format!("{group}@{topic} is not online!"),
             Some(_) => "null".to_owned(),
@@ -444,7 +467,8 @@ pub(crate) fn query_consume_queue(
             .with_remark(remark));
     }
 
-    // `eval` stays false: upstream sets it only if the subscription has a compiled SQL92 filter.
+    // The field `eval` keeps its default, false. Upstream sets it only if the subscription has a
+    // compiled SQL92 filter.
     let to_queue_data = |(physic_offset, physic_size, tags_code)| ConsumeQueueData {
         physic_offset,
         physic_size,

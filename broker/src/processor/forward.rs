@@ -69,10 +69,11 @@ pub(super) enum Interception {
     SetAside(Duration),
 }
 
-/// Decides what a broker that may not be the master does with a request, and carries that out: it
-/// forwards the request to the master, holds it for another attempt, or refuses it.
+/// Handles a request on a broker that may not be the master. The request is forwarded to the
+/// master, held for another attempt, refused, or left for this broker to serve. A refusal is
+/// written to `out`.
 ///
-/// The result tells the caller whether it still has to serve the request or set it aside.
+/// The result tells the caller what remains to be done with the request.
 #[cold]
 pub(super) fn intercept(
     broker: &Arc<BrokerState>,
@@ -86,8 +87,8 @@ pub(super) fn intercept(
         return Interception::ServeLocally;
     };
 
-    // If another broker has forwarded the request, it names the term in which it took this broker
-    // for the master.
+    // A request that another broker has forwarded carries a term: the term in which that broker
+    // believes this broker to be the master.
     let header = &request.header;
     let sender_term = if header.flag & FLAG_FORWARDED != 0 {
         header.ext_get(MASTER_TERM).and_then(|t| t.parse().ok())
@@ -96,8 +97,9 @@ pub(super) fn intercept(
     };
     let mut decision = forwarder.decide(broker, connection, policy, sender_term);
 
-    // Acknowledgements and other changes of pop leases must be authorized before they are
-    // forwarded, because an Apache master would serve them with this broker's permissions.
+    // Authorize acknowledgements and other changes of pop leases before forwarding them. An Apache
+    // master would check only this broker's permissions, not the client's. These changes are the
+    // only requests with the policy `AlsoWithFixedRoles`.
     let is_lease_change = policy == ForwardPolicy::AlsoWithFixedRoles;
     if is_lease_change
         && matches!(decision, ForwardDecision::Forward(_))
@@ -115,9 +117,9 @@ pub(super) fn intercept(
             return Interception::Handled;
         }
         ForwardDecision::Refuse(error) => {
-            // The producer would not notice that a oneway send is refused, so it waits longer. It
-            // is set aside instead of pausing the connection, so that the client's other requests
-            // are still refused in time.
+            // A producer would not notice the refusal of a oneway send, so such a send is held
+            // longer than other requests. Set the send aside instead of pausing the connection, so
+            // that the client's other requests still get their refusals in time.
             if header.is_oneway()
                 && is_send(header.code)
                 && let Some(delay) = forwarder.hold_oneway_send()
@@ -138,14 +140,15 @@ pub(super) fn intercept(
             return Interception::Handled;
         }
         ForwardDecision::Forward(link) => {
-            let weight = request.frame_len.max(MIN_REQUEST_WEIGHT);
-            if let Some(memory) = reserve(broker, connection, weight) {
+            let bytes_to_reserve = request.frame_len.max(MIN_REQUEST_WEIGHT);
+            if let Some(memory) = reserve(broker, connection, bytes_to_reserve) {
                 forward(broker, connection, principal, &link, request, memory);
                 return Interception::Handled;
             }
 
-            // There is no memory. If the connection has requests in flight, wait until they free
-            // some. Otherwise, and for a pull or pop, refuse the request as busy.
+            // No memory could be reserved. If the connection has requests in flight, retry later,
+            // because they free memory when they finish. If it has none, refuse the request as
+            // busy. A pull or pop is always refused.
             if connection.in_flight() > 0 && !is_poll(header.code) {
                 connection.defer_request(BACKPRESSURE_PAUSE);
                 return Interception::Handled;
@@ -237,13 +240,14 @@ fn pull_policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Optio
         return Some(ForwardPolicy::IfReachable);
     }
 
-    // A slave serves the messages that it has, even while it is catching up. But while its role is
-    // undecided, its log may have diverged from the master's.
+    // A slave serves the remaining pulls from its own log, even while it is catching up. A broker
+    // whose role is still undecided forwards them, because its log may have diverged from the
+    // master's.
     (broker.node.role.role() == ReplicaRole::Undecided).then_some(ForwardPolicy::IfUndecided)
 }
 
-/// Sends a request to the master, and relays the response to the client from a separate task, which
-/// holds `memory` until then.
+/// Sends a client's request to the master, and spawns a task that relays the master's response to
+/// the client. The task holds the reservation `memory` until it has relayed the response.
 ///
 /// If forwarding fails, a pull or pop gets an empty response, and any other request an error.
 fn forward(
@@ -255,10 +259,10 @@ fn forward(
     memory: MemoryReservation,
 ) {
     let mut command = request.to_command();
-    let correlation = request.reply_key();
+    let reply_key = request.reply_key();
 
-    // The master may not have received the consumer's heartbeat, so the pull carries its
-    // subscription.
+    // The master may not have received the consumer's heartbeat, which contains the consumer's
+    // subscription. So add the subscription to a pull.
     if matches!(command.code, code::PULL_MESSAGE | code::LITE_PULL_MESSAGE)
         && let Ok(pull) = PullHeader::parse(&request.header)
     {
@@ -267,6 +271,8 @@ fn forward(
 
     let principal = &access::signer(broker, connection, principal, request);
     let code = command.code;
+
+    // `empty_response` is `None` unless the request is a pull or pop.
     let empty_response = empty_poll_response(&command);
 
     // A pull or pop may wait for a long time, so it does not count as bytes in flight.
@@ -280,13 +286,13 @@ fn forward(
     let connection = Arc::clone(connection);
     runtime::task::spawn(async move {
         let _memory = memory;
-        let response = match (strip_namespace(master_response.await), empty_response) {
-            (Ok(response), _) | (Err(_), Some(response)) => response,
-            (Err(error), None) => refusal(&broker, code, error),
+        let response = match strip_namespace(master_response.await) {
+            Ok(response) => response,
+            Err(error) => empty_response.unwrap_or_else(|| refusal(&broker, code, error)),
         };
         connection.end_waiting(in_flight_bytes);
         if refusal_policy.sends(&response) {
-            connection.relay(response.reply_to(&correlation));
+            connection.relay(response.reply_to(&reply_key));
         }
     });
 }

@@ -29,8 +29,8 @@ use crate::pull::subscription::READ_FORBIDDEN_BIT;
 
 /// Checks the new configuration of a group, and returns it as it is to be stored.
 ///
-/// The attributes in `config` are changes (`+key` or `-key`), which this applies to the group's
-/// current attributes (upstream `SubscriptionGroupManager.updateSubscriptionGroupConfig`).
+/// The attributes in `config` are changes (`+key` or `-key`). This function applies them to the
+/// group's current attributes (upstream `SubscriptionGroupManager.updateSubscriptionGroupConfig`).
 fn validate_group_config(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -49,9 +49,11 @@ fn validate_group_config(
         Quota::of_attributes(&config.attributes),
     )?;
 
-    // The retry topic of a new group `a_b` has the same name as the topic with the pop retries of
-    // group `a` on topic `b`. With access control, the new group must not gain access to those.
-    if current.is_none() && Authorizer::of(broker).is_some() {
+    // Retry topics can collide: `%RETRY%a_b` is the retry topic of group `a_b`, but also the pop
+    // retry topic of group `a` on topic `b`. With access control, a new group must not gain access
+    // to another group's retries in this way.
+    let is_new_group = current.is_none();
+    if is_new_group && Authorizer::of(broker).is_some() {
         let topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{}", config.group_name);
         if broker
             .metadata
@@ -158,8 +160,10 @@ impl AccessControlledRequest for GroupCreation<'_> {
     }
 }
 
-/// GET_SUBSCRIPTIONGROUP_CONFIG (352). As in upstream, it creates a missing group, because Apache's
-/// proxy refuses the consumers of a group that it does not find.
+/// GET_SUBSCRIPTIONGROUP_CONFIG (352): returns the configuration of a consumer group.
+///
+/// As in upstream, a missing group is created. Otherwise Apache's proxy would refuse the group's
+/// consumers.
 pub(crate) fn get_subscription_group(
     broker: &Arc<BrokerState>,
     _connection: &Arc<Connection>,
@@ -174,15 +178,16 @@ pub(crate) fn get_subscription_group(
             && request.ext_bool(AUTO_CREATE_FIELD) != Some(false)
             && principal.authorize(GroupCreation(name)).is_ok()
     };
-    let create = || {
-        if may_create() {
-            groups.find_or_create(name, true)
+    let create_if_allowed = || {
+        let auto_create = may_create();
+        if auto_create {
+            groups.find_or_create(name, auto_create)
         } else {
             None
         }
     };
 
-    match groups.find(name).or_else(create) {
+    match groups.find(name).or_else(create_if_allowed) {
         Some(group) => ok_json(&*group),
         None => Err(RequestError::new(
             response_code::SUBSCRIPTION_GROUP_NOT_EXIST,

@@ -91,16 +91,18 @@ impl ExtFieldGetters for RemotingCommand {
 /// GET_ALL_SUBSCRIPTIONGROUP_CONFIG.
 const MAX_PAGE_ROWS: usize = 2_000;
 
-/// Returns the row range of the requested page in a table that is sorted by name, or `None` if the
-/// request asks for the whole table. `start_field` and `max_rows_field` are the names of the
-/// request's ext fields.
+/// Returns the range of rows that `request` asks for, in a table that is sorted by name. Returns
+/// `None` if the request does not use paging and wants the whole table.
 ///
-/// If the table's version changed since the last page, the first page is returned, as upstream
-/// does: the client sees the new version and starts again.
+/// `start_field` names the request's ext field with the index of the first row. `max_rows_field`
+/// names the ext field with the page size.
 ///
-/// Java's clients, tools and slaves of 5.4 and 5.5 stop when only one row is missing
-/// (`MQClientAPIImpl.getAllTopicConfig`, `BrokerOuterAPI.getAllTopicConfig`). Therefore a page also
-/// takes the last row if that row would be alone on the next page.
+/// `version` is the table's current version. If the request carries another version, the first page
+/// is returned, as in upstream. The client then notices the new version and starts again.
+///
+/// Java's clients, tools and slaves of 5.4 and 5.5 stop paging too early: they do not ask for a
+/// last page that has only one row (`MQClientAPIImpl.getAllTopicConfig`,
+/// `BrokerOuterAPI.getAllTopicConfig`). Such a row is therefore added to the page before.
 pub(crate) fn page(
     request: &RemotingCommand,
     (start_field, max_rows_field): (&str, &str),
@@ -123,7 +125,8 @@ pub(crate) fn page(
     let max_rows = request
         .number_or(max_rows_field, MAX_PAGE_ROWS)?
         .clamp(1, MAX_PAGE_ROWS);
-    let is_last_page = start + max_rows + 1 >= row_count;
+    let rows_after_page = row_count.saturating_sub(start + max_rows);
+    let is_last_page = rows_after_page <= 1;
     let end = if is_last_page {
         row_count
     } else {

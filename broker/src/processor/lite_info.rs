@@ -68,22 +68,29 @@ pub(crate) fn get_parent_topic_info(
     })
 }
 
-/// GET_LITE_TOPIC_INFO (200076).
+/// GET_LITE_TOPIC_INFO (200076): returns the subscribers and the offsets of one lite topic, and
+/// whether the lite topic belongs on this broker group.
 pub(crate) fn get_lite_topic_info(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let header: GetLiteTopicInfoRequestHeader = request.header()?;
-    let name = &header.lite_topic;
-    let topic = find_parent_topic(broker, &header.parent_topic)?;
+    let lite_topic = &header.lite_topic;
+    let parent_topic = find_parent_topic(broker, &header.parent_topic)?;
     let queue = broker
         .store
-        .light_queue(&lite::queue_name(topic.name(), name));
+        .light_queue(&lite::queue_name(parent_topic.name(), lite_topic));
     let subscribers = broker
         .lite_subscriptions
-        .subscribers(topic.name(), name)
+        .subscribers(parent_topic.name(), lite_topic)
         .into_iter();
-    let owner = topic.order_queues().and_then(|queues| queues.owner(name));
+
+    // Producers choose the broker group of a lite topic by hashing its name over the parent's queues.
+    let owner = parent_topic
+        .order_queues()
+        .and_then(|queues| queues.owner(lite_topic));
+    let belongs_here =
+        owner.is_some_and(|(broker_group, _queue_id)| broker_group == broker.node.name());
 
     ok_json(&GetLiteTopicInfoResponseBody {
         subscriber: subscribers
@@ -94,7 +101,7 @@ pub(crate) fn get_lite_topic_info(
             max_offset: queue.max_offset,
             min_offset: queue.min_offset,
         }),
-        sharding_to_broker: owner.is_some_and(|(group, _)| group == broker.node.name()),
+        sharding_to_broker: belongs_here,
         parent_topic: header.parent_topic,
         lite_topic: header.lite_topic,
     })
@@ -107,30 +114,35 @@ pub(crate) fn get_lite_client_info(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let header: GetLiteClientInfoRequestHeader = request.header()?;
-    let topic = &header.parent_topic;
+    let parent_topic = &header.parent_topic;
     let group = &header.group;
-    find_parent_topic(broker, topic)?;
-    let is_bound_to_other_topic =
-        with_bound_group(broker, group, |bound| bound.parent_topic != topic)?;
+    find_parent_topic(broker, parent_topic)?;
+
+    // A consumer group of lite topics is bound to exactly one parent topic, which must be the topic
+    // in the request.
+    let is_bound_to_other_topic = with_bound_group(broker, group, |attributes| {
+        attributes.parent_topic != parent_topic
+    })?;
     if is_bound_to_other_topic {
-        let remark = format!("the group {group} is bound to another topic than {topic}");
+        let remark = format!("the group {group} is bound to another topic than {parent_topic}");
         return Err(RequestError::new(response_code::INVALID_PARAMETER, remark));
     }
 
     let limit = header.max_count.unwrap_or(DEFAULT_SUBSCRIPTIONS);
-    let registered_client = broker
-        .lite_subscriptions
-        .client(topic, group, &header.client_id);
+    let registered_client =
+        broker
+            .lite_subscriptions
+            .client(parent_topic, group, &header.client_id);
     let client = registered_client.as_ref();
-    let names = client.iter().flat_map(|client| &client.lite_topics);
+    let lite_topics = client.iter().flat_map(|client| &client.lite_topics);
 
     ok_json(&GetLiteClientInfoResponseBody {
         last_access_time: client.map_or(-1, |client| client.last_access_ms),
         last_consume_time: client.and_then(|c| c.last_consume_ms).unwrap_or(0),
         lite_topic_count: client.map_or(-1, |client| java_int(client.lite_topics.len())),
-        lite_topic_set: names
+        lite_topic_set: lite_topics
             .take(clamp_row_count(limit, MAX_SUBSCRIPTIONS))
-            .map(|name| lite::queue_name(topic, name))
+            .map(|name| lite::queue_name(parent_topic, name))
             .collect(),
         parent_topic: header.parent_topic,
         group: header.group,
@@ -138,8 +150,10 @@ pub(crate) fn get_lite_client_info(
     })
 }
 
-/// GET_LITE_GROUP_INFO (200078): a group's lag in the lite topic that the request names, or else in
-/// all of them. Reads timestamps of messages, so it may block.
+/// GET_LITE_GROUP_INFO (200078): returns the lag of a consumer group in the lite topic that the
+/// request names. If the request names no lite topic, returns the lag in all lite topics.
+///
+/// This reads the timestamps of stored messages, so it may block.
 pub(crate) fn get_lite_group_info(
     broker: &Arc<BrokerState>,
     principal: &Principal,
@@ -149,16 +163,17 @@ pub(crate) fn get_lite_group_info(
     let group = &header.group;
     let lite_topic_name = header.lite_topic.as_ref().filter(|name| !name.is_empty());
 
-    let body = with_bound_group(broker, group, |bound| {
-        // The request does not name the parent topic, so the permission on it is checked only here.
-        let parent = [inspect_resource(bound.parent_topic)];
+    let body = with_bound_group(broker, group, |attributes| {
+        // Check the caller's permission on the parent topic. This could not be done earlier,
+        // because the parent topic comes from the group's attributes, not from the request.
+        let parent_resources = [inspect_resource(attributes.parent_topic)];
         principal.check(
             request.code,
-            || required_permissions(&parent),
-            || names_of(&parent),
+            || required_permissions(&parent_resources),
+            || names_of(&parent_resources),
         )?;
         let lag = match lite_topic_name {
-            Some(name) => lag_in_one(broker, group, &bound, name),
+            Some(name) => lag_in_one(broker, group, &attributes, name),
             None => lag_in_all(
                 broker,
                 group,
@@ -167,13 +182,14 @@ pub(crate) fn get_lite_group_info(
         }?;
         Ok::<_, RequestError>(GetLiteGroupInfoResponseBody {
             group: group.clone(),
-            parent_topic: bound.parent_topic.to_owned(),
+            parent_topic: attributes.parent_topic.to_owned(),
             lite_topic: lite_topic_name.cloned(),
             ..lag
         })
-    })??;
+    })?;
 
-    ok_json(&body)
+    // The `?` above fails if the group is not bound to a parent topic. This one fails if the closure did.
+    ok_json(&body?)
 }
 
 /// Returns a group's total lag in all lite topics, and the `top_k` that lag the most.
@@ -198,25 +214,29 @@ fn lag_in_all(
     })
 }
 
-/// Returns a group's offsets and lag in the lite topic `name`.
+/// Returns the offsets and the lag of a consumer group in the lite topic `name`.
 ///
 /// The lag is -1 if the lite topic does not exist, and 0 if the group does not consume it. The
 /// timestamp of the earliest unconsumed message is -1 if there is no such message.
 fn lag_in_one(
     broker: &BrokerState,
     group: &str,
-    binding: &LiteGroupAttributes<'_>,
+    attributes: &LiteGroupAttributes<'_>,
     name: &str,
 ) -> Result<GetLiteGroupInfoResponseBody, ReadError> {
-    let queue_name = lite::queue_name(binding.parent_topic, name);
+    let queue_name = lite::queue_name(attributes.parent_topic, name);
     let time_at = |offset| broker.store.store_time_at(&queue_name, 0, offset);
-    let info = broker.store.light_queue(&queue_name);
-    let first_unacked =
-        info.and_then(|info| first_unacknowledged(broker, group, binding, &queue_name, info));
+    let queue_info = broker.store.light_queue(&queue_name);
 
-    let offsets = match info.zip(first_unacked) {
-        Some((info, first_unacked)) => Some(OffsetWrapper {
-            broker_offset: info.max_offset,
+    // `first_unacked` is `None` if the lite topic does not exist, or if the group does not consume
+    // it.
+    let first_unacked = queue_info.and_then(|queue_info| {
+        first_unacknowledged(broker, group, attributes, &queue_name, queue_info)
+    });
+
+    let offsets = match queue_info.zip(first_unacked) {
+        Some((queue_info, first_unacked)) => Some(OffsetWrapper {
+            broker_offset: queue_info.max_offset,
             consumer_offset: first_unacked,
             last_timestamp: time_at(first_unacked - 1)?.unwrap_or(0),
             ..OffsetWrapper::default()
@@ -225,11 +245,18 @@ fn lag_in_one(
     };
 
     let lagging_offsets = offsets.as_ref().filter(|offsets| offsets.lag() > 0);
-    let earliest_timestamp =
-        lagging_offsets.map_or(Ok(None), |offsets| time_at(offsets.consumer_offset))?;
+    let earliest_timestamp = match lagging_offsets {
+        Some(offsets) => time_at(offsets.consumer_offset)?,
+        None => None,
+    };
+    let total_lag_count = if queue_info.is_some() {
+        lagging_offsets.map_or(0, OffsetWrapper::lag)
+    } else {
+        -1
+    };
     Ok(GetLiteGroupInfoResponseBody {
         earliest_unconsumed_timestamp: earliest_timestamp.unwrap_or(-1),
-        total_lag_count: info.map_or(-1, |_| lagging_offsets.map_or(0, OffsetWrapper::lag)),
+        total_lag_count,
         lite_topic_offset_wrapper: offsets,
         ..GetLiteGroupInfoResponseBody::default()
     })

@@ -147,23 +147,25 @@ impl RequestDispatcher {
         local: &mut RemotingConnectionState,
         request: &RemotingRequestView<'_>,
     ) -> Result<Principal, RequestError> {
-        if request.header.flag & FLAG_FORWARDED != 0 {
+        let is_forwarded = request.header.flag & FLAG_FORWARDED != 0;
+        if is_forwarded {
             check_target(&self.broker_context.state, request)?;
         }
 
         let Some(authorizer) = &self.authorizer else {
             // For a forwarded request, use the address of the original client instead of that of
             // the forwarding broker.
-            let address = match request.header.flag & FLAG_FORWARDED {
-                0 => connection.peer(),
-                _ => access::forwarded_address(&self.broker_context.state, request)
-                    .unwrap_or(connection.peer()),
+            let address = if is_forwarded {
+                access::forwarded_address(&self.broker_context.state, request)
+                    .unwrap_or(connection.peer())
+            } else {
+                connection.peer()
             };
             return Ok(Principal::unrestricted(address));
         };
 
-        // If this request has already failed to sign in and its delay is now over, refuse it with
-        // the saved error.
+        // When a sign-in fails, the error is saved and the request is deferred for a while. If this
+        // is such a request coming back, refuse it now with the saved error.
         if let Some(error) = local.delayed_refusal.take() {
             return Err(*error);
         }
@@ -217,10 +219,11 @@ impl RequestDispatcher {
 }
 
 impl RequestDispatcher {
-    /// Authenticates a request, applies its namespace, and then serves it locally, unless it has to
-    /// be forwarded to the master or held.
+    /// Authenticates a request and applies its namespace. Then serves the request on this broker,
+    /// unless it has to be forwarded to the master or deferred.
     ///
-    /// The caller has checked that the request need not wait after a throttled send.
+    /// A request may have to wait behind a throttled send of the same connection. The caller has
+    /// checked that this request does not.
     fn serve(
         &self,
         connection: &Arc<Connection>,
@@ -234,8 +237,9 @@ impl RequestDispatcher {
             Err(error) => return self.refuse(connection, local, &request, error, out),
         };
 
-        // From here on, a request with a namespace is replaced by its copy with qualified names.
-        // The copy and its view are declared outside the `if`, because `request` borrows them.
+        // If the request has a namespace, make a copy in which the topic and group names are
+        // qualified with that namespace. From here on, `request` refers to the copy. The copy and
+        // its view are declared outside the `if`, because `request` borrows them.
         let qualified;
         let qualified_view;
         let mut request = &request;
@@ -253,7 +257,7 @@ impl RequestDispatcher {
             }
         }
 
-        // A broker that is not the master may have to forward or hold the request.
+        // A broker that is not the master may have to forward or defer the request.
         let broker = &self.broker_context.state;
         let forwarder = &mut local.forwarder;
         if !forwarder.is_bypassed(broker) {
@@ -267,8 +271,9 @@ impl RequestDispatcher {
             }
         }
 
-        // A leader that is handing over has already logged its final offsets and locks. Hold later
-        // changes for the next leader, because they would be lost otherwise.
+        // A master that is handing over its role has already logged its final consumer offsets and
+        // queue locks. A later offset commit or unlock would be lost, so defer it until there is a
+        // new master.
         let is_commit_or_unlock = matches!(
             request.header.code,
             code::UPDATE_CONSUMER_OFFSET | code::UNLOCK_BATCH_MQ
@@ -280,8 +285,8 @@ impl RequestDispatcher {
         self.serve_locally(connection, principal, local, request, out);
     }
 
-    /// Passes an admitted request to the handler of its code. The frequent requests are matched
-    /// here, and all others are looked up in the table of routes.
+    /// Passes an authenticated request to the handler for its request code. The frequent codes are
+    /// matched here, and all other codes are looked up in the table of routes.
     #[inline]
     fn serve_locally(
         &self,
@@ -298,14 +303,16 @@ impl RequestDispatcher {
             }
             code::PULL_MESSAGE | code::LITE_PULL_MESSAGE if !self.is_vip_channel => {
                 let config = local.config.get_or_insert_with(|| broker.node.config());
-                let origin = (connection, &local.quota_permits);
+                let connection_and_permits = (connection, &local.quota_permits);
                 let result = subscription::check(broker, connection, principal, config, request)
-                    .and_then(|job| quotas::serve_pull(broker, origin, principal, job, out));
+                    .and_then(|pull| {
+                        quotas::serve_pull(broker, connection_and_permits, principal, pull, out)
+                    });
                 if let Err(error) = result {
                     error.write(request, out);
                 }
             }
-            // The VIP port serves no pulls.
+            // As in Apache's broker, the VIP port (`listenPort - 2`) serves no pulls.
             code::PULL_MESSAGE | code::LITE_PULL_MESSAGE => {
                 RemotingCommand::not_supported(request.header.code)
                     .reply_to(request)
@@ -423,8 +430,9 @@ fn is_send(request_code: i32) -> bool {
     )
 }
 
-/// Serves a decoded request in the way that its row in the table of routes specifies: on the
-/// connection's task, on a thread that may block, or on a task of its own.
+/// Serves a decoded request with the handler that the table of routes has for its code. Depending
+/// on the kind of handler, it runs on the connection's task, on a thread that may block, or on a
+/// new task.
 fn dispatch(
     context: &Arc<BrokerContext>,
     connection: &Arc<Connection>,
@@ -443,14 +451,15 @@ fn dispatch(
         return error.write(request, out);
     }
 
-    // How far the request's metadata changes must have got before it is answered. `None` means that
-    // the response does not wait.
+    // Some requests change metadata, such as topics and groups. `ack_level` says how safely those
+    // changes must be stored before the response is sent. `None` means that the response does not
+    // wait.
     let ack_level = route.waits_for_durable_metadata.then(|| {
         if route.master_only {
             MetadataAckLevel::Durable(broker.log_end())
         } else {
-            // This is a heartbeat. It must not wait for a slave, and if the topics and groups that
-            // it has created are lost, the next heartbeat creates them again.
+            // Only a heartbeat gets here, and a heartbeat must not wait for a slave. If the topics
+            // and groups that it has created are lost, the next heartbeat creates them again.
             MetadataAckLevel::Appended
         }
     });
@@ -485,9 +494,9 @@ fn dispatch(
             broker.clients.connections.insert(connection);
             let state = Arc::clone(broker);
             let principal = principal.clone();
-            let id = connection.id();
+            let connection_id = connection.id();
             serve_blocking(broker, connection, route, request, command, out, move |r| {
-                strip_namespace(serve(&state, id, &principal, r))
+                strip_namespace(serve(&state, connection_id, &principal, r))
             });
         }
         RequestCodeHandler::Commanding(serve) => {
@@ -505,19 +514,20 @@ fn dispatch(
             let state = Arc::clone(broker);
             let client_connection = Arc::clone(connection);
 
-            // A reply may be forwarded to another master, which may require the signer's user.
+            // A reply message may be forwarded to another master, which may need to know the user
+            // who signed the request. So a reply message is served on behalf of that user.
             let principal = match command.code {
                 code::SEND_REPLY_MESSAGE | code::SEND_REPLY_MESSAGE_V2 => {
                     access::signer(broker, connection, principal, request)
                 }
                 _ => principal.clone(),
             };
-            let correlation = request.reply_key();
+            let reply_key = request.reply_key();
 
             runtime::task::spawn(async move {
                 let _reservation = reservation;
                 let result = strip_namespace(serve_async(state, principal, command).await);
-                client_connection.send(&reply_to(&correlation, result));
+                client_connection.send(&reply_to(&reply_key, result));
             });
         }
     }
@@ -539,10 +549,10 @@ fn respond_inline(reply: &RemotingCommand, out: &mut BytesMut) {
     }
 }
 
-/// Sends a response, if necessary after the request's metadata changes have been published.
+/// Sends `reply`, if necessary after the request's metadata changes have been published.
 ///
-/// If `level` is set, a successful response waits until the changes have reached that level and the
-/// name servers know them. All other responses are sent immediately.
+/// If `level` is set, a successful `reply` waits until the changes are *published*: they are stored
+/// at that level, and the name servers know them. Every other reply is sent immediately.
 fn respond_after_metadata(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -560,14 +570,15 @@ fn respond_after_metadata(
         return respond_inline(&reply, out);
     }
 
-    let correlation = request.reply_key();
+    let reply_key = request.reply_key();
     let broker = Arc::clone(broker);
     let connection = Arc::clone(connection);
     runtime::task::spawn(async move {
-        // A failure to publish replaces the response only if the response promises durability.
+        // If publishing fails, the client gets an error only if the changes had to be durable.
+        // Otherwise it still gets the successful reply.
         match broker.publish_metadata(level).await {
             Err(error) if must_be_durable => {
-                connection.send(&reply_to(&correlation, Err(error.into())))
+                connection.send(&reply_to(&reply_key, Err(error.into())))
             }
             _ => connection.send(&reply),
         };

@@ -57,29 +57,35 @@ pub(super) fn of_request(
     }
 }
 
-/// Rewrites a request to use the qualified names of its namespace. Returns `None` if the request
-/// has no namespace or this broker does not separate namespaces, so that it is served unchanged.
+/// Rewrites a request so that its topic and group names are qualified with its namespace. Returns
+/// `None` if the request is to be served unchanged, because it has no namespace or this broker does
+/// not separate namespaces.
 #[cold]
 pub(super) fn qualify<'a>(
     context: &BrokerContext,
     connection: &Connection,
-    local: &mut RemotingConnectionState,
+    connection_state: &mut RemotingConnectionState,
     request: &RemotingRequestView<'a>,
 ) -> Result<Option<Box<QualifiedRequest<'a>>>, RequestError> {
-    local.skips_namespace = !context.separates_namespaces();
+    // If namespaces are off, later requests of this connection need not be searched for one.
+    connection_state.skips_namespace = !context.separates_namespaces();
     warn_if_ignored(context, connection, request);
 
     let Some(namespace) = of_request(context, request)? else {
         return Ok(None);
     };
-    if request.frame_len.saturating_sub(request.body.len()) > MAX_HEADER_BYTES {
+    let header_len = request.frame_len.saturating_sub(request.body.len());
+    if header_len > MAX_HEADER_BYTES {
         return Err(invalid(format!(
             "the header of a request with a namespace may have {MAX_HEADER_BYTES} bytes"
         )));
     }
 
-    // Rewrite the names in the ext fields and the body. An ambiguous retry topic is resolved first,
-    // from the original name, and then replaces the rewritten `topic` field.
+    // Qualify the names in the ext fields and the body.
+    //
+    // A retry topic such as `%RETRY%a_b` is ambiguous if the request names no group. Look it up
+    // among the existing topics before the `topic` field is rewritten. If a topic is found, its
+    // name overrides the rewritten field.
     let mut command =
         RemotingCommand::from_view(&request.header, request.serialize_type, Bytes::new());
     let retry_topic = existing_retry_topic(context, &namespace, &command);

@@ -64,8 +64,9 @@ const MAX_BATCH_ACK_BYTES: usize = 4 << 20;
 
 /// Serves POP_MESSAGE and POP_LITE_MESSAGE.
 ///
-/// If messages are in memory, they are leased here, and the response waits until the lease is
-/// logged. Otherwise a separate task waits for messages or reads them from disk.
+/// If messages are available in memory, this function leases them at once, and the response waits
+/// until the lease is in the log. Otherwise a separate task waits for messages or reads them from
+/// disk.
 pub(super) fn pop(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -74,38 +75,38 @@ pub(super) fn pop(
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
-    // If the memory budget for responses is exhausted, pause a connection whose earlier responses
-    // still wait for the log. Any other connection may go on, because a small response needs no
-    // room in the budget.
+    // If the memory budget for responses is exhausted, pause the connection, but only if it still
+    // has responses that wait for the log. A connection without such responses may continue,
+    // because a small response needs no room in the budget.
     let has_waiting_responses = connection.in_flight() > 0 || !local.pending_acks.is_empty();
     if has_waiting_responses && broker.node.memory.responses.is_exhausted() {
         return connection.defer_request(BACKPRESSURE_PAUSE);
     }
 
     let config = local.config.get_or_insert_with(|| broker.node.config());
-    let validated = read_header(request).and_then(|(header, lite_client)| {
-        let origin = (connection.id(), &local.quota_permits);
+    let validated = read_header(request).and_then(|(header, lite_client_id)| {
+        let connection_id_and_permits = (connection.id(), &local.quota_permits);
         validate_pop(
             broker,
             config,
             principal,
             &header,
-            lite_client.as_deref(),
-            origin,
+            lite_client_id.as_deref(),
+            connection_id_and_permits,
         )
     });
-    let (job, poll_time) = match validated {
+    let (pop_request, poll_time) = match validated {
         Ok(validated) => validated,
         Err(error) => return error.write(request, out),
     };
 
     let reply_context = DeferredResponseContext::of(request);
-    match pop::attempt(broker, &job) {
+    match pop::attempt(broker, &pop_request) {
         PopAttemptOutcome::Popped(popped) => {
             let durability = popped.durability;
             let payload = SendAckPayload::Frame(Box::new(pop_response(
                 broker,
-                &job,
+                &pop_request,
                 *popped,
                 request.namespace(),
                 &reply_context.correlation,
@@ -117,9 +118,9 @@ pub(super) fn pop(
         }
         PopAttemptOutcome::Refused(error) => error.write(request, out),
         PopAttemptOutcome::NoMessages if poll_time.is_zero() && broker.pop_leases.is_loaded() => {
-            // The consumer does not want to wait. This is final only if the leases are loaded,
-            // because no message can be popped before.
-            empty_response(&job, response_code::POLLING_TIMEOUT)
+            // The consumer does not want to wait, so respond at once. This requires loaded leases:
+            // while they are still loading, no message can be popped even if the queues have some.
+            empty_response(&pop_request, response_code::POLLING_TIMEOUT)
                 .reply_to(request)
                 .encode(out);
         }
@@ -132,12 +133,12 @@ pub(super) fn pop(
             let deadline = reply_context.received_at + poll_time;
             let namespace = request.namespace().cloned();
             runtime::task::spawn(async move {
-                let job = Arc::new(job);
+                let pop_request = Arc::new(pop_request);
                 let namespace = namespace.as_ref();
                 wait_and_respond(
                     &broker,
                     &connection,
-                    job,
+                    pop_request,
                     namespace,
                     &reply_context,
                     deadline,
@@ -153,21 +154,24 @@ pub(super) fn pop(
 async fn wait_and_respond(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    job: Arc<ValidatedPopRequest>,
+    pop_request: Arc<ValidatedPopRequest>,
     namespace: Option<&Namespace>,
     reply_context: &DeferredResponseContext,
     deadline: Instant,
 ) {
-    let result = pop::pop(broker, &job, deadline, || connection.is_open()).await;
+    let result = pop::pop(broker, &pop_request, deadline, || connection.is_open()).await;
+
+    // Every outcome but an empty one is handled completely in its arm, and returns from the
+    // function.
     let empty_response_code = match result {
         Ok(popped) if !connection.is_open() => {
-            return pop::release_undelivered(broker, &job, &popped);
+            return pop::release_undelivered(broker, &pop_request, &popped);
         }
         Ok(popped) => {
             let durability = popped.durability;
             let payload = SendAckPayload::Frame(Box::new(pop_response(
                 broker,
-                &job,
+                &pop_request,
                 popped,
                 namespace,
                 &reply_context.correlation,
@@ -183,8 +187,9 @@ async fn wait_and_respond(
         Err(EmptyPopReason::TooManyWaiting) => response_code::POLLING_FULL,
     };
 
-    connection
-        .send(&empty_response(&job, empty_response_code).reply_to(&reply_context.correlation));
+    connection.send(
+        &empty_response(&pop_request, empty_response_code).reply_to(&reply_context.correlation),
+    );
 }
 
 /// Decodes the header of a pop. POP_LITE_MESSAGE is converted to an ordered pop, and its client id
@@ -211,7 +216,10 @@ fn read_header(
     Ok((header, Some(lite.client_id)))
 }
 
-/// Authorizes and validates a pop. Returns the validated request and its long-poll time.
+/// Authorizes and validates a pop request. Returns the validated request and its long-poll time.
+///
+/// `lite_client_id` is set for a pop of lite topics. The last parameter has the id and the quota
+/// permits of the connection on which the request arrived.
 fn validate_pop(
     broker: &Arc<BrokerState>,
     config: &BrokerConfig,
@@ -227,10 +235,10 @@ fn validate_pop(
     } else {
         request_code::POP_MESSAGE
     };
-    let request = principal.authorize(ConsumeAuthorizationRequest::new(code, group, topic))?;
+    let authorized = principal.authorize(ConsumeAuthorizationRequest::new(code, group, topic))?;
 
-    // Reject a pop that was under way for so long that its consumer has probably stopped waiting.
-    // `born_time` is when the consumer sent it.
+    // Reject a request that took so long to arrive that its consumer has probably stopped waiting.
+    // `born_time` is the time at which the consumer sent the request.
     let now = broker.node.clock.now_ms();
     let is_late = header.born_time > 0
         && header.born_time.saturating_add(header.poll_time) < now.saturating_sub(TOO_LATE_MS);
@@ -269,10 +277,10 @@ fn validate_pop(
         lite_client_id,
         quota_permits,
     };
-    let job = pop_request::validate(broker, config, &request, options)?;
+    let validated = pop_request::validate(broker, config, &authorized, options)?;
 
     let poll_time = Duration::from_millis(u64::try_from(header.poll_time).unwrap_or(0));
-    Ok((job, poll_time.min(MAX_POLL)))
+    Ok((validated, poll_time.min(MAX_POLL)))
 }
 
 /// Builds a response without messages. It still has the header fields, which Java's consumer needs.
@@ -298,16 +306,16 @@ fn push_entry(list: &mut String, queue: PopQueueId, value: std::fmt::Arguments<'
 /// Encodes the response frame that carries the popped messages.
 fn pop_response(
     broker: &BrokerState,
-    job: &ValidatedPopRequest,
+    pop_request: &ValidatedPopRequest,
     popped: PopResult,
     namespace: Option<&Namespace>,
     reply: &OwnedCorrelationFields,
 ) -> Bytes {
-    let header = pop_response_header(job, &popped);
+    let header = pop_response_header(pop_request, &popped);
 
     let is_retry = |batch: &PoppedQueueBatch| batch.queue.topic_kind != PopSourceTopicKind::Topic;
     let record_bytes: Bytes = if popped.batches.iter().any(is_retry) {
-        rewrite_retry_records(broker, job, &popped).into()
+        rewrite_retry_records(broker, pop_request, &popped).into()
     } else {
         popped.records.freeze()
     };
@@ -323,19 +331,23 @@ fn pop_response(
         .reply_to(reply)
         .to_frame();
 
-    // The frame stays accounted for until it is sent: by the pop's reservation, or else by a new
-    // charge.
+    // The frame counts against the memory budget for responses until it is sent. Use the memory
+    // that the pop has reserved, or charge the budget now if the pop has no reservation.
     let charge = || broker.node.memory.responses.charge(frame.len());
     popped.memory.unwrap_or_else(charge).attach(frame)
 }
 
 /// Builds the response header of a successful pop.
 ///
-/// It has three lists with entries for each batch: the start offsets, the message offsets, and, for
-/// an ordered pop, the reconsume counts. A pop of lite topics has only the reconsume counts.
+/// The header has three lists, each with entries for every batch: the start offsets, the message
+/// offsets, and the reconsume counts. The reconsume counts are present only for an ordered pop. A
+/// pop of lite topics has the reconsume counts and neither of the other lists.
 #[inline]
-fn pop_response_header(job: &ValidatedPopRequest, popped: &PopResult) -> PopMessageResponseHeader {
-    let is_lite = job.lite_client.is_some();
+fn pop_response_header(
+    pop_request: &ValidatedPopRequest,
+    popped: &PopResult,
+) -> PopMessageResponseHeader {
+    let is_lite = pop_request.lite_client.is_some();
     let mut start_offsets = String::new();
     let mut message_offsets = String::new();
     let mut reconsume_counts = String::new();
@@ -363,15 +375,16 @@ fn pop_response_header(job: &ValidatedPopRequest, popped: &PopResult) -> PopMess
             format_args!("{offset_list}"),
         );
 
-        if job.order_attempt_id.is_some() {
+        let is_ordered = pop_request.order_attempt_id.is_some();
+        if is_ordered {
             push_reconsume_times(&mut reconsume_counts, popped_batch);
         }
     }
 
     PopMessageResponseHeader {
         pop_time: popped.pop_time,
-        invisible_time: job.invisible_ms,
-        revive_qid: revive_queue_id(job),
+        invisible_time: pop_request.invisible_ms,
+        revive_qid: revive_queue_id(pop_request),
         rest_num: popped.rest_num,
         start_offset_info: (!is_lite).then_some(start_offsets),
         msg_offset_info: (!is_lite).then_some(message_offsets),
@@ -410,16 +423,18 @@ fn push_lite_reconsume_times(counts: &mut String, batch: &PoppedQueueBatch) {
     }
 }
 
-/// Returns the popped records, in which those from retry topics are rewritten.
+/// Returns the popped records as a response body. Records from retry topics are rewritten, and all
+/// other records are copied unchanged.
 ///
-/// Consumers do not know the retry topics of pops, so each such record gets the original topic. A
-/// consumer cannot derive the receipt handle of such a record, so the record also gets the complete
-/// handle in the property `POP_CK`.
+/// Consumers do not know about the retry topics of pops, so a rewritten record carries the name of
+/// the original topic. The consumer then cannot derive the record's receipt handle, so the record
+/// also carries the complete handle in the property `POP_CK`.
 fn rewrite_retry_records(
     broker: &BrokerState,
-    job: &ValidatedPopRequest,
+    pop_request: &ValidatedPopRequest,
     popped: &PopResult,
 ) -> Vec<u8> {
+    // Rewritten records are longer, so reserve some extra room.
     let mut body = Vec::with_capacity(popped.records.len() + 1024);
     for batch in &popped.batches {
         let bytes = &popped.records[batch.record_byte_range.clone()];
@@ -435,17 +450,17 @@ fn rewrite_retry_records(
             let (original_bytes, following_bytes) = remaining_bytes.split_at(record.size);
             remaining_bytes = following_bytes;
 
-            let handle = handle(broker, job, batch, record.queue_offset);
+            let handle = handle(broker, pop_request, batch, record.queue_offset);
             let mut properties = record.properties.to_vec();
             let handle_text = handle.to_string();
             set_property(&mut properties, property::POP_CK, handle_text.as_bytes());
-            let renamed = MessageRecord {
-                topic: job.topic.name().as_bytes(),
+            let rewritten = MessageRecord {
+                topic: pop_request.topic.name().as_bytes(),
                 properties: &properties,
                 ..MessageRecord::from(&record)
             };
 
-            let encoded = renamed.encode(&mut body);
+            let encoded = rewritten.encode(&mut body);
             if let Err(error) = encoded {
                 // Send the record unchanged. The consumer gets the message without a handle, so the
                 // message is redelivered when its lease expires.
@@ -482,8 +497,9 @@ pub(super) struct PendingPopLeaseChanges {
 
 /// Serves ACK_MESSAGE, BATCH_ACK_MESSAGE and CHANGE_MESSAGE_INVISIBLETIME.
 ///
-/// The leases are changed in memory, and the changes and responses are collected in `local`. At the
-/// end of the socket read, [`finish`] stores the changes and queues the responses.
+/// The leases are changed in memory, and the changes and responses are collected in `local`, the
+/// state of the connection. After all requests of one socket read have been served, [`finish`]
+/// stores the changes and queues the responses.
 pub(super) fn change_leases(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -513,17 +529,19 @@ pub(super) fn change_leases(
         return;
     }
 
-    // The leases are still being loaded after a start or a master change. A separate task waits for
-    // them, and then executes the request, stores its changes and responds.
-    let weight = (request.frame_len + lease_request.heap_bytes()).max(MIN_REQUEST_WEIGHT);
-    let Some(memory) = broker.node.memory.requests.try_reserve_spare(weight) else {
+    // The leases are still being loaded after a start or a master change. Spawn a task that waits
+    // for the leases, executes the request, stores the changes and responds. The waiting request is
+    // charged to the memory budget; if the budget has no room, the connection retries the request
+    // after a pause.
+    let request_bytes = (request.frame_len + lease_request.heap_bytes()).max(MIN_REQUEST_WEIGHT);
+    let Some(reservation) = broker.node.memory.requests.try_reserve_spare(request_bytes) else {
         return connection.defer_request(BACKPRESSURE_PAUSE);
     };
 
     let broker = Arc::clone(broker);
     let connection = Arc::clone(connection);
     runtime::task::spawn(async move {
-        let _memory = memory;
+        let _reservation = reservation;
         leases::wait_until_loaded(&broker).await;
 
         let mut changes = PendingPopLeaseChanges::default();
@@ -657,8 +675,8 @@ impl SingleLeaseFields {
         }
     }
 
-    /// Authorizes the request with this `code`, checks that it names a valid message, and converts
-    /// it to a [`LeaseRequest`].
+    /// Authorizes this request, whose request code is `code`. Then checks that the request names a
+    /// valid message, and converts the request to a [`LeaseRequest`].
     #[inline]
     fn validate(
         self,
@@ -677,8 +695,10 @@ impl SingleLeaseFields {
         } = self;
 
         // Permissions apply to the original topic, even for a message from a retry topic. The
-        // handle says which kind of topic the message is from. If the handle is invalid, assume an
-        // ordinary topic for now, because that error is reported only after the other checks.
+        // receipt handle says which kind of topic the message is from.
+        //
+        // An invalid handle is reported only after the other checks. Until then, assume an ordinary
+        // topic.
         let parsed_handle = receipt_handle.parse::<ReceiptHandle>();
         let topic_kind = parsed_handle
             .as_ref()
@@ -694,8 +714,8 @@ impl SingleLeaseFields {
         ))?;
         on_master(broker)?;
 
-        // For a message of a lite topic, only the parent topic is checked. Any other message must
-        // lie within its queue.
+        // For a message of a lite topic, check only that the parent topic exists. For any other
+        // message, check that its offset lies within its queue.
         let lite_topic = lite_topic.filter(|name| !name.is_empty());
         if lite_topic.is_some() {
             topic_of(broker, &topic)?;
@@ -704,7 +724,7 @@ impl SingleLeaseFields {
 
             // An acknowledgement may name the end offset of the queue, but a change of the
             // invisible time must name an existing message.
-            let min_distance_to_end = i64::from(time_change.is_some());
+            let min_distance_to_end = if time_change.is_some() { 1 } else { 0 };
             check_queue_offset(broker, &stored_topic, queue_id, offset, min_distance_to_end)?;
         }
         let handle = parsed_handle.map_err(|_| {
@@ -713,8 +733,9 @@ impl SingleLeaseFields {
             ))
         })?;
 
-        // A handle from another broker must not match a lease here, even if it has the same start
-        // offset and pop time. So replace its batch id with one that no lease has.
+        // A handle from another broker must not match a lease on this broker, even if both have the
+        // same batch id (start offset and pop time). So give such a handle a batch id that no lease
+        // has.
         let batch = if *handle.broker_name == *broker.node.name() {
             handle.batch
         } else {
@@ -775,8 +796,9 @@ fn check_queue_offset(
 /// Decodes and authorizes the body of BATCH_ACK_MESSAGE, and returns the acknowledged messages of
 /// each of its entries.
 ///
-/// An entry names one popped batch, and has a bit set in base64. Bit `i`, counted from the lowest
-/// bit of the first byte, acknowledges the message at the batch's start offset plus `i`.
+/// Each entry names one popped batch, and has a base64-encoded bitmap. Bit `i` of the bitmap
+/// acknowledges the message at the batch's start offset plus `i`. Bits are counted from the lowest
+/// bit of the first byte.
 fn read_batch_acks(
     principal: &Principal,
     body: &[u8],
@@ -796,10 +818,10 @@ fn read_batch_acks(
             "2" => PopSourceTopicKind::RetryV2,
             _ => PopSourceTopicKind::Topic,
         };
-        let bits = STANDARD.decode(&ack.bit_set).map_err(|_| {
+        let bitmap = STANDARD.decode(&ack.bit_set).map_err(|_| {
             RequestError::system_error(format!("{:?} is no set of bits in base64", ack.bit_set))
         })?;
-        let is_set = |index: &usize| bits[index / 8] & (1 << (index % 8)) != 0;
+        let is_set = |index: &usize| bitmap[index / 8] & (1 << (index % 8)) != 0;
 
         let queue = PopQueueId {
             topic_kind,
@@ -816,22 +838,25 @@ fn read_batch_acks(
         };
 
         let code = request_code::BATCH_ACK_MESSAGE;
-        let owner = principal.authorize(ConsumeAuthorizationRequest::new(
+        let consumer = principal.authorize(ConsumeAuthorizationRequest::new(
             code,
             ack.consumer_group,
             ack.topic,
         ))?;
 
-        let set_bits = (0..bits.len().saturating_mul(8).min(MAX_BITS)).filter(is_set);
+        let bit_count = bitmap.len().saturating_mul(8).min(MAX_BITS);
+        let set_bits = (0..bit_count).filter(is_set);
         let messages: Vec<_> = set_bits.map(message_at_bit).collect();
 
-        // One bit expands to a whole message id, so limit the memory of the decoded request.
+        // Each set bit expands to a whole message id, so a small request can take much memory once
+        // it is decoded. Limit that memory.
         total_bytes += size_of::<LeaseOwner>() + size_of_val(&*messages);
         if total_bytes > MAX_BATCH_ACK_BYTES {
             let remark = "too many acknowledgements in one request";
             return Err(RequestError::new(response_code::INVALID_PARAMETER, remark));
         }
-        acks.push(((owner, None), messages));
+        let lite_topic = None;
+        acks.push(((consumer, lite_topic), messages));
     }
     Ok(acks)
 }
@@ -847,8 +872,9 @@ impl LeaseRequest {
         size_of_val(&**acks) + list_sizes.sum::<usize>()
     }
 
-    /// Changes the leases in memory and returns the content of the response. As in upstream, an
-    /// unknown or expired receipt handle is not an error.
+    /// Applies this request to the leases in memory, encodes the changes into `writer`, and returns
+    /// the content of the response. As in upstream, an unknown or expired receipt handle is not an
+    /// error.
     fn execute(
         &self,
         broker: &BrokerState,
@@ -859,7 +885,14 @@ impl LeaseRequest {
             Self::Acknowledge(acks) => {
                 for ((owner, lite_topic), messages) in acks {
                     let lite_topic = lite_topic.as_deref();
-                    leases::acknowledge_all(broker, owner, lite_topic, messages, writer, |_| {});
+                    leases::acknowledge_all(
+                        broker,
+                        owner,
+                        lite_topic,
+                        messages,
+                        writer,
+                        |_outcome| {},
+                    );
                 }
                 SendAckPayload::Done
             }
@@ -875,10 +908,11 @@ impl LeaseRequest {
                 );
 
                 // The consumer builds its new receipt handle from this header. If the lease no
-                // longer exists, it gets the current time as its pop time.
+                // longer exists, there is no new batch, and the header carries the current time as
+                // the pop time.
                 let now = || broker.node.clock.now_ms();
                 let header = ChangeInvisibleTimeResponseHeader {
-                    pop_time: new_batch.map_or_else(now, |id| id.pop_time),
+                    pop_time: new_batch.map_or_else(now, |batch_id| batch_id.pop_time),
                     invisible_time: time_change.duration_ms,
                     revive_qid: *revive_queue_id,
                 };

@@ -17,10 +17,11 @@ use crate::pull::tag_search::{MAX_UNITS, MessageQueryByTag};
 /// Ext field that marks a query by unique key.
 const UNIQUE_KEY_QUERY: &str = "_UNIQUE_KEY_QUERY";
 
-/// QUERY_MESSAGE (12): finds the messages of a topic that have a key or a tag, newest first.
+/// QUERY_MESSAGE (12): finds the messages of a topic that have a given key or tag, newest first.
 ///
-/// A key is looked up in the index, and a tag by scanning the topic's queues. Both compare only
-/// hashes, which may collide, so the client has to compare the real values.
+/// A key is looked up in the index, whereas a tag is found by scanning the topic's queues. Both
+/// searches compare only hashes, which may collide. So the client has to check the real keys or
+/// tags of the results.
 pub(crate) fn query_message(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -35,9 +36,12 @@ pub(crate) fn query_message(
     let key = required("key")?;
     let begin_ms = request.number_or("beginTimestamp", 0)?;
     let end_ms = request.number_or("endTimestamp", i64::MAX)?;
+
+    // Results come in pages. `lastKey` identifies the last message of the previous page, and this
+    // page has only messages below that message's log position.
     let end_phy_offset = page_end(broker, request.text_or_blank("lastKey"))?;
 
-    // With index type `T`, the field `key` holds a tag.
+    // With index type `T`, the field `key` holds a tag, unless the request asks for a unique key.
     let is_tag_query = request.text_or_blank("indexType") == "T" && !request.flag(UNIQUE_KEY_QUERY);
     let mut result = if is_tag_query {
         let search = MessageQueryByTag {
@@ -47,6 +51,8 @@ pub(crate) fn query_message(
             store_time_ms: begin_ms..=end_ms,
             end_phy_offset,
         };
+
+        // The search yields `None` if it gives up after `MAX_UNITS` queue entries without a match.
         let records = search.run(&broker.store)?.ok_or_else(|| {
             RequestError::system_error(format!(
                 "none of the newest {MAX_UNITS} messages has this tag: give an earlier end time"

@@ -36,14 +36,15 @@ pub(crate) async fn get_consumer_running_info(
     call_consumer(&broker, relayed).await
 }
 
-/// CONSUME_MESSAGE_DIRECTLY (309): asks a consumer to consume one message. The request names the
-/// message by its id, and the broker reads it from the log and adds it to the relayed request.
+/// CONSUME_MESSAGE_DIRECTLY (309): asks a consumer to consume one message. The request contains
+/// only the message id. The broker reads the message from the log, and relays the request to the
+/// consumer with the message as its body.
 pub(crate) async fn consume_message_directly(
     broker: Arc<BrokerState>,
     principal: Principal,
     request: RemotingCommand,
 ) -> RequestHandlerResult {
-    const FIELDS: &[&str] = &[
+    const RELAYED_FIELDS: &[&str] = &[
         "consumerGroup",
         "clientId",
         "msgId",
@@ -51,43 +52,47 @@ pub(crate) async fn consume_message_directly(
         "topicSysFlag",
         "groupSysFlag",
     ];
-    let id = request.text("msgId")?;
-    let offset = MessageId::parse(id)
-        .ok_or_else(|| RequestError::system_error(format!("the message id {id} cannot be read")))?
+    let message_id = request.text("msgId")?;
+    let phy_offset = MessageId::parse(message_id)
+        .ok_or_else(|| {
+            RequestError::system_error(format!("the message id {message_id} cannot be read"))
+        })?
         .phy_offset;
 
-    let state = Arc::clone(&broker);
-    let permission = (request.code, AclActionSet::SUB);
+    let task_broker = Arc::clone(&broker);
+    let required_permission = (request.code, AclActionSet::SUB);
     let group = request.text("consumerGroup")?.to_owned();
     let members = broker.clients.consumers.group(&group);
     let consumer = members.and_then(|members| members.find(request.text_or_blank("clientId")));
 
-    // Read the message with the sender's permissions. The result is `None` if there is no message
-    // at this offset.
+    // Read the message with the permissions of the user who sent this request. The result is `None`
+    // if no message begins at `phy_offset`.
     let read_task = runtime::task::spawn_blocking(move || {
-        let Some(record) = principal.read_message(&state, permission, Some(&group), offset)? else {
+        let Some(record) =
+            principal.read_message(&task_broker, required_permission, Some(&group), phy_offset)?
+        else {
             return Ok(None);
         };
 
-        // The consumer will see the message, so its user needs the same permission. Read the
-        // message again as that user, only for the check.
-        if let Some((authorizer, consumer)) = Authorizer::of(&state).zip(consumer) {
+        // The consumer will see the message, so the consumer's user needs the same permission. To
+        // check that, read the message again as that user, and discard the result.
+        if let Some((authorizer, consumer)) = Authorizer::of(&task_broker).zip(consumer) {
             Principal::of_client(Some(&authorizer), &consumer).read_message(
-                &state,
-                permission,
+                &task_broker,
+                required_permission,
                 Some(&group),
-                offset,
+                phy_offset,
             )?;
         }
         Ok::<_, RequestError>(Some(record))
     });
     let Some(record) = read_task.await.unwrap_or(Ok(None))? else {
         return Err(RequestError::system_error(format!(
-            "can not find message by the offset, {offset}"
+            "can not find message by the offset, {phy_offset}"
         )));
     };
 
-    let relayed = with_fields(&request, FIELDS)
+    let relayed = with_fields(&request, RELAYED_FIELDS)
         .with_ext("brokerName", broker.node.name())
         .with_body(record);
     call_consumer(&broker, relayed).await
@@ -104,9 +109,9 @@ fn with_fields(request: &RemotingCommand, names: &[&str]) -> RemotingCommand {
     }
 }
 
-/// Sends `request` to the consumer that it names in `consumerGroup` and `clientId`, and returns the
-/// consumer's response. Fails if the consumer uses gRPC, is offline or too old, or does not respond
-/// in time.
+/// Sends `request` to the consumer that its fields `consumerGroup` and `clientId` name, and returns
+/// the consumer's response. Fails if the consumer uses gRPC, is offline, has too old a version, or
+/// does not respond in time.
 async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> RequestHandlerResult {
     let group = request.text("consumerGroup")?;
     let client_id = request.text_or_blank("clientId");
@@ -116,6 +121,7 @@ async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> Reques
         .group(group)
         .and_then(|members| members.find(client_id));
 
+    // Only gRPC clients have a session.
     let connections = &broker.clients.connections;
     let is_grpc_client = member
         .as_ref()
@@ -159,8 +165,8 @@ async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> Reques
 }
 
 /// INVOKE_BROKER_TO_GET_CONSUMER_STATUS (223): asks the members of a group for their offsets in a
-/// topic. If `clientAddr` is set, only the member with that client id is asked. Members that do not
-/// respond are omitted.
+/// topic. Despite its name, the field `clientAddr` holds a client id. If it is set, only that
+/// member is asked. Members that do not respond are omitted from the result.
 pub(crate) async fn get_consumer_status(
     broker: Arc<BrokerState>,
     request: RemotingCommand,
@@ -172,7 +178,7 @@ pub(crate) async fn get_consumer_status(
         .clients
         .consumers
         .group(group)
-        .map(|members| members.members())
+        .map(|consumer_group| consumer_group.members())
         .unwrap_or_default();
     if members.is_empty() {
         return Err(RequestError::system_error(format!(
@@ -180,7 +186,7 @@ pub(crate) async fn get_consumer_status(
         )));
     }
 
-    // Ask all members concurrently.
+    // Ask the selected members concurrently.
     let is_selected =
         |client_id: &str| selected_client_id.is_empty() || client_id == selected_client_id;
     let mut calls = Vec::new();
@@ -217,11 +223,11 @@ pub(crate) async fn get_consumer_status(
         }
     }
 
-    let text = json::to_vec(
+    let body = json::to_vec(
         &status,
         MessageQueueJsonKeyStyle::for_language(request.language),
     );
-    Ok(RemotingCommand::response(response_code::SUCCESS).with_body(text))
+    Ok(RemotingCommand::response(response_code::SUCCESS).with_body(body))
 }
 
 /// Asks one consumer for its offsets. Returns `None` if it sends no valid response in time.
@@ -234,7 +240,7 @@ async fn query_status(
         return None;
     }
     let status = response.json().inspect_err(|error| {
-    tracing::warn!(%error, peer = %connection.peer(), "cannot parse a consumer's response to request 221");
-});
+        tracing::warn!(%error, peer = %connection.peer(), "cannot parse a consumer's response to request 221");
+    });
     status.ok()
 }

@@ -60,21 +60,22 @@ pub(crate) async fn send_reply_message(
     }
 
     let properties = header.properties.clone().unwrap_or_default();
-    let Some(client_id) = find_property(properties.as_bytes(), property::MESSAGE_REPLY_TO_CLIENT)
-        .map(|id| String::from_utf8_lossy(id).into_owned())
+    let Some(producer_client_id) =
+        find_property(properties.as_bytes(), property::MESSAGE_REPLY_TO_CLIENT)
+            .map(|value| String::from_utf8_lossy(value).into_owned())
     else {
         return Err(RequestError::system_error(
             "the reply has no property REPLY_TO_CLIENT, which names the producer that asked",
         ));
     };
 
-    // The reply is stored even if the push fails, so the push's error is returned only afterwards.
+    // The reply must be stored even if the push fails, so `push_result` is checked only at the end.
     let is_forwarded = request.ext(FORWARDED).is_some();
     let push_result = deliver(
         &broker,
         &principal,
         &header,
-        &client_id,
+        &producer_client_id,
         &request,
         is_forwarded,
     )
@@ -86,18 +87,21 @@ pub(crate) async fn send_reply_message(
         queue_id: header.queue_id,
         ..SendMessageResponseHeader::default()
     };
-    // If another master has forwarded the reply, that master stores it and charges it to the
-    // quotas.
+
+    // If another master has forwarded the reply to this broker, that master stores the reply and
+    // charges the quotas. A client could forge the `FORWARDED` field, so `may_be_forwarded` checks
+    // that the field can be trusted.
     let is_stored_by_forwarder = is_forwarded && principal.may_be_forwarded();
     if broker.node.config().store_reply_message_enable && !is_stored_by_forwarder {
         let state = Arc::clone(&broker);
-        let store_task =
-            runtime::task::spawn_blocking(move || store(&state, &principal, &header, &request));
-        if let Ok(Some((id, queue_offset, quota_delay))) = store_task.await {
+        let store_task = runtime::task::spawn_blocking(move || {
+            store_reply(&state, &principal, &header, &request)
+        });
+        if let Ok(Some((message_id, queue_offset, quota_delay))) = store_task.await {
             if !quota_delay.is_zero() {
                 tokio::time::sleep(quota_delay).await;
             }
-            response_header.msg_id = id.to_string();
+            response_header.msg_id = message_id.to_string();
             response_header.queue_offset = queue_offset;
         }
     }
@@ -134,32 +138,34 @@ fn read_header(request: &RemotingCommand) -> Result<SendMessageRequestHeader, Re
     })
 }
 
-/// Delivers the reply to the requesting producer, whether it is connected to this master or
-/// another.
+/// Delivers a consumer's reply to the producer that sent the request, whether that producer is
+/// connected to this master or to another.
 ///
 /// If no master knows the producer, this retries for [`FIRST_HEARTBEAT_TIMEOUT`], because the
-/// producer may have just started. A forwarded reply is tried only once and only here, because the
-/// master that forwarded it does the searching and retrying.
+/// producer may have just started.
+///
+/// `is_forwarded` means that another master has forwarded the reply to this broker. That master
+/// does the searching and retrying, so this broker checks only its own connections, and only once.
 async fn deliver(
     broker: &BrokerState,
     principal: &Principal,
     header: &SendMessageRequestHeader,
-    client_id: &str,
+    producer_client_id: &str,
     request: &RemotingCommand,
     is_forwarded: bool,
 ) -> Result<(), RequestError> {
-    let sender_address = principal.address();
+    let consumer_address = principal.address();
     let deadline = Instant::now() + FIRST_HEARTBEAT_TIMEOUT;
     loop {
         let clients = &broker.clients;
-        let connection_id = clients.producers.connection_of_client(client_id);
+        let connection_id = clients.producers.connection_of_client(producer_client_id);
         if let Some(connection) = connection_id.and_then(|id| clients.connections.get(id)) {
             return push(
                 broker,
                 &connection,
-                sender_address,
+                consumer_address,
                 header,
-                client_id,
+                producer_client_id,
                 request,
             )
             .await;
@@ -171,19 +177,19 @@ async fn deliver(
 
         if is_forwarded || Instant::now() >= deadline {
             return Err(RequestError::system_error(format!(
-                "{PUSH_FAILED} fail, channel of <{client_id}>{NOT_FOUND}"
+                "{PUSH_FAILED} fail, channel of <{producer_client_id}>{NOT_FOUND}"
             )));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Pushes the reply to a producer that is connected to this broker, and waits for its response.
-/// `sender_address` is the address of the consumer that has replied.
+/// Pushes a consumer's reply to a producer that is connected to this broker, and waits for the
+/// producer's response. `connection` and `client_id` are those of the producer.
 async fn push(
     broker: &BrokerState,
     connection: &Connection,
-    sender_address: SocketAddr,
+    consumer_address: SocketAddr,
     header: &SendMessageRequestHeader,
     client_id: &str,
     request: &RemotingCommand,
@@ -209,7 +215,7 @@ async fn push(
             properties: Some(String::from_utf8_lossy(&properties).into_owned()),
             reconsume_times: header.reconsume_times,
             unit_mode: header.unit_mode,
-            born_host: sender_address.to_string(),
+            born_host: consumer_address.to_string(),
             store_host: broker.node.store_host().to_string(),
             store_timestamp: now,
         })
@@ -251,8 +257,10 @@ impl ForwardOutcome {
     }
 }
 
-/// Forwards the reply to the topic's other masters, one at a time, until one knows the producer.
-/// Returns the result of that master's push, or `None` if no master knows the producer.
+/// Forwards a consumer's reply to the other masters of the reply's topic, one at a time, until it
+/// reaches a master that the requesting producer is connected to.
+///
+/// Returns the result of that master's push to the producer, or `None` if no such master was found.
 async fn forward(
     broker: &BrokerState,
     principal: &Principal,
@@ -262,14 +270,17 @@ async fn forward(
     let name_servers = broker.node.config().namesrv_addr.clone();
     let admin =
         AdminClient::new(broker.namesrv_client.clone(), name_servers).with_timeout(FORWARD_TIMEOUT);
-    let route = admin.topic_route(&header.topic).await.ok()??;
+    let Ok(Some(route)) = admin.topic_route(&header.topic).await else {
+        return None;
+    };
 
-    for master in route
+    for other_group in route
         .broker_datas
         .iter()
         .filter(|data| data.broker_name != *broker.node.name())
     {
-        let Some(address) = master.broker_addrs.get(&0) else {
+        // The master has the broker id 0.
+        let Some(address) = other_group.broker_addrs.get(&0) else {
             continue;
         };
         let Ok(response) = crate::forward::forward(broker, address, principal, request).await
@@ -286,24 +297,25 @@ async fn forward(
     None
 }
 
-/// Stores the reply in its topic. A failure here does not affect the push to the producer. Blocks.
+/// Stores a consumer's reply in the reply's topic, blocking the thread. A failure to store the
+/// reply does not affect its push to the producer.
 ///
-/// Returns the message id, the queue offset, and how long a quota delays the response. Returns
-/// `None` if the reply was not stored, or not written to the log in time.
-fn store(
+/// Returns the message id, the queue offset, and the time by which the response must be delayed
+/// because of a quota. Returns `None` if the reply was rejected, or not written to the log in time.
+fn store_reply(
     broker: &Arc<BrokerState>,
     principal: &Principal,
-    reply: &SendMessageRequestHeader,
+    reply_header: &SendMessageRequestHeader,
     request: &RemotingCommand,
 ) -> Option<(MessageId, i64, Duration)> {
     let mut header = SendHeader::default();
-    header.topic = reply.topic.as_str().into();
-    header.queue_id = reply.queue_id;
-    header.sys_flag = reply.sys_flag;
-    header.born_timestamp = reply.born_timestamp;
-    header.flag = reply.flag;
-    header.reconsume_times = reply.reconsume_times.unwrap_or(0);
-    header.properties = EscapedHeaderText::plain(reply.properties.as_deref()?.as_bytes());
+    header.topic = reply_header.topic.as_str().into();
+    header.queue_id = reply_header.queue_id;
+    header.sys_flag = reply_header.sys_flag;
+    header.born_timestamp = reply_header.born_timestamp;
+    header.flag = reply_header.flag;
+    header.reconsume_times = reply_header.reconsume_times.unwrap_or(0);
+    header.properties = EscapedHeaderText::plain(reply_header.properties.as_deref()?.as_bytes());
 
     let send_request = ProducerSendRequest {
         request_code: request.code,
@@ -321,6 +333,9 @@ fn store(
         config: &broker.node.config(),
         topics: &broker.metadata.topics.table(),
     };
+
+    // Read the epoch before the append. If it changes afterwards, the outcome of the append is
+    // unknown, and `wait_written` fails.
     let epoch = broker.pending_send_acks.epoch();
     let authorized = principal.authorize(send_request).ok()?;
     let put_result = appender.put(&mut PutMessageBuffers::default(), &authorized);
@@ -329,16 +344,18 @@ fn store(
         quota_delay,
         ..
     } = put_result
-        .inspect_err(|why| tracing::debug!(topic = reply.topic, ?why, "a reply was not stored"))
+        .inspect_err(|why| {
+            tracing::debug!(topic = reply_header.topic, ?why, "a reply was not stored")
+        })
         .ok()?;
 
     // Start writing the log, and wait until it contains the reply.
     broker.store.drive();
-    let id = MessageId {
+    let message_id = MessageId {
         host: broker.node.store_host(),
         phy_offset: i64::try_from(appended.phy_offset).ok()?,
     };
     broker
         .wait_written(appended.end_phy_offset, epoch)
-        .then_some((id, appended.queue_offset, quota_delay))
+        .then_some((message_id, appended.queue_offset, quota_delay))
 }

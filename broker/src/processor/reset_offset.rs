@@ -23,9 +23,11 @@ use crate::pull;
 /// First client version that supports a reset (V3_0_7_SNAPSHOT).
 pub(super) const VERSION_WITH_RESET: i32 = 28;
 
-/// INVOKE_BROKER_TO_RESET_OFFSET (222): resets a group's offsets in a topic, on the broker or
-/// through the group's members, and returns the new offsets. Looks up offsets by time, so it may
-/// block.
+/// INVOKE_BROKER_TO_RESET_OFFSET (222): resets a consumer group's offsets in a topic, and returns
+/// the new offsets. The broker either stores the offsets itself, or tells the group's members to
+/// reset theirs.
+///
+/// May block, because it looks up offsets by time.
 pub(crate) fn reset_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -43,7 +45,7 @@ pub(crate) fn reset_offset(
         ));
     };
 
-    let targets = if broker.node.config().use_server_side_reset_offset {
+    let new_offsets = if broker.node.config().use_server_side_reset_offset {
         reset_on_server(broker, request, &topic, group, timestamp)?
     } else {
         reset_through_clients(
@@ -55,16 +57,17 @@ pub(crate) fn reset_offset(
         )?
     };
 
-    // The new offsets were taken from this log, so they cannot refer to lost messages. Keep the
-    // group from being rewound to a fork of the log.
-    for (queue, _) in targets.iter() {
+    // A *fork* is a point after which the log has lost messages. A group whose offset comes from
+    // lost messages is rewound to the fork. The new offsets come from the current log, so exempt
+    // the group from that rewind.
+    for (queue, _) in new_offsets.iter() {
         broker
             .state_log
             .exempt_from_forks(group, topic.name(), queue.queue_id);
     }
 
     let body = ResetOffsetBody {
-        offset_table: targets,
+        offset_table: new_offsets,
     };
     Ok(
         RemotingCommand::response(response_code::SUCCESS).with_body(json::to_vec(
@@ -80,7 +83,7 @@ fn require_timestamp(timestamp: Option<i64>) -> Result<i64, CustomHeaderError> {
     timestamp.ok_or_else(|| CustomHeaderError::missing("timestamp"))
 }
 
-/// Resets a group's offsets on the broker, as 5.x does. Returns the new offsets.
+/// Resets a consumer group's offsets on the broker, as RocketMQ 5.x does. Returns the new offsets.
 fn reset_on_server(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -95,40 +98,46 @@ fn reset_on_server(
         ));
     }
 
+    // The reset may add offsets, so check the limit on the number of stored offsets.
     broker
         .metadata
         .offsets
         .check_room(&broker.node.config(), group, topic.name())?;
-    let targets = requested_offsets(broker, request, topic, timestamp)?;
-    if targets.is_empty() {
+    let new_offsets = requested_offsets(broker, request, topic, timestamp)?;
+    if new_offsets.is_empty() {
         return Err(RequestError::system_error("No queues to reset."));
     }
 
+    // A new master loads the leases of popped messages from the log. Wait for that load, which
+    // would otherwise restore the leases that are reset below.
     leases::block_until_loaded(broker)?;
 
-    // Record the new offsets for the next pull of each queue, and reset the leases for pops.
-    let log_result = broker.change_state(|| {
+    // The next pull of each queue is told the new offset. For pop consumers, reset the leases of
+    // the queue.
+    let durability_result = broker.change_state(|| {
         let offsets = &broker.metadata.offsets;
-        for (queue, target) in targets.iter() {
-            offsets.assign_reset(group, topic.name(), queue.queue_id, *target);
-            leases::reset(broker, group, topic.name(), queue.queue_id, *target);
+        for (queue, new_offset) in new_offsets.iter() {
+            offsets.assign_reset(group, topic.name(), queue.queue_id, *new_offset);
+            leases::reset(broker, group, topic.name(), queue.queue_id, *new_offset);
         }
         Ok::<(), RequestError>(())
     });
 
-    // Wake the waiting pulls even if the change was not confirmed, because it is already in memory.
-    for (queue, _) in targets.iter() {
+    // Wake the waiting pulls even if the reset has not become durable, because it is already in
+    // effect in memory.
+    for (queue, _) in new_offsets.iter() {
         pull::wake(broker, topic.name(), queue.queue_id);
     }
-    log_result?;
-    Ok(targets)
+    durability_result?;
+    Ok(new_offsets)
 }
 
-/// Returns the new offset of the queue that the request names, or of all queues if it names none.
+/// Returns the offsets to which the request resets a group: for the queue that the request names,
+/// or for all queues of the topic if it names no queue.
 ///
-/// For a single queue, the request may give the offset itself. Otherwise the offset is looked up by
-/// `timestamp`, which is then required. A negative `queueId` or `offset` means that the field is
-/// absent.
+/// For a single queue, the request may give an explicit offset. Otherwise the offset is looked up
+/// by `timestamp`, which is then required. A negative value in the field "queueId" or "offset"
+/// means that the field is absent.
 fn requested_offsets(
     broker: &BrokerState,
     request: &RemotingCommand,
@@ -136,15 +145,16 @@ fn requested_offsets(
     timestamp: Option<i64>,
 ) -> Result<ResetOffsetTable, RequestError> {
     let queue_id: i32 = request.number_or("queueId", -1)?;
-    let offset: i64 = request.number_or("offset", -1)?;
-    let mut targets = ResetOffsetTable::default();
+    let explicit_offset: i64 = request.number_or("offset", -1)?;
+    let mut new_offsets = ResetOffsetTable::default();
 
     if queue_id < 0 {
         for id in 0..topic.config.read_queue_nums {
-            let target = offset_by_time(broker, topic.name(), id, require_timestamp(timestamp)?)?;
-            targets.insert(queue(broker, topic, id), target);
+            let new_offset =
+                offset_by_time(broker, topic.name(), id, require_timestamp(timestamp)?)?;
+            new_offsets.insert(queue(broker, topic, id), new_offset);
         }
-        return Ok(targets);
+        return Ok(new_offsets);
     }
 
     if queue_id >= topic.config.read_queue_nums {
@@ -154,14 +164,14 @@ fn requested_offsets(
         )));
     }
 
-    let target = if offset >= 0 {
+    let new_offset = if explicit_offset >= 0 {
         let (min, max) = broker.store.offset_range(topic.name(), queue_id)?;
-        if offset < min || offset > max + 1 {
+        if explicit_offset < min || explicit_offset > max + 1 {
             return Err(RequestError::system_error(format!(
-                "Target offset {offset} not in consume queue range [{min}-{max}]"
+                "Target offset {explicit_offset} not in consume queue range [{min}-{max}]"
             )));
         }
-        offset
+        explicit_offset
     } else {
         offset_by_time(
             broker,
@@ -170,14 +180,15 @@ fn requested_offsets(
             require_timestamp(timestamp)?,
         )?
     };
-    targets.insert(queue(broker, topic, queue_id), target);
-    Ok(targets)
+    new_offsets.insert(queue(broker, topic, queue_id), new_offset);
+    Ok(new_offsets)
 }
 
-/// Tells a group's members to reset their offsets, as 4.9 does. Returns the new offsets.
+/// Tells the members of a consumer group to reset their offsets, as RocketMQ 4.9 does. Returns the
+/// new offsets.
 ///
-/// The members commit the new offsets themselves. So this fails unless the group has an offset for
-/// each queue, is online, and all its members support the request.
+/// The members commit the new offsets themselves. So the group must be online, and all its members
+/// must support the request. The group must also have a committed offset in each queue.
 fn reset_through_clients(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -186,7 +197,7 @@ fn reset_through_clients(
     timestamp: i64,
 ) -> Result<ResetOffsetTable, RequestError> {
     let is_forced = request.flag("isForce");
-    let mut targets = ResetOffsetTable::default();
+    let mut new_offsets = ResetOffsetTable::default();
     for queue_id in 0..topic.config.read_queue_nums {
         let Some(committed) = broker.metadata.offsets.query(group, topic.name(), queue_id) else {
             return Err(RequestError::system_error(format!(
@@ -194,13 +205,13 @@ fn reset_through_clients(
             )));
         };
         let offset_at_time = offset_by_time(broker, topic.name(), queue_id, timestamp)?;
-        // Unless the reset is forced, it never skips messages.
-        let target = if is_forced {
+        // Only a forced reset may move the offset forward, which skips messages.
+        let new_offset = if is_forced {
             offset_at_time
         } else {
             offset_at_time.min(committed)
         };
-        targets.insert(queue(broker, topic, queue_id), target);
+        new_offsets.insert(queue(broker, topic, queue_id), new_offset);
     }
 
     let members = broker
@@ -238,11 +249,11 @@ fn reset_through_clients(
             connection.oneway(
                 reset_request
                     .clone()
-                    .with_body(body_for(member.language, &targets)),
+                    .with_body(body_for(member.language, &new_offsets)),
             );
         }
     }
-    Ok(targets)
+    Ok(new_offsets)
 }
 
 /// Encodes the new offsets for a client. C++ clients expect a list, and all others a map keyed by

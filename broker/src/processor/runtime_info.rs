@@ -71,12 +71,14 @@ impl RuntimeTable {
     }
 }
 
-/// Collects all statistics.
+/// Collects the statistics that the broker returns for `GET_BROKER_RUNTIME_INFO`.
 fn collect_statistics(context: &BrokerContext) -> BTreeMap<String, String> {
     let broker = &context.state;
     let store_stats = broker.store.stats();
     let mut table = RuntimeTable::default();
 
+    // Tools expect some keys about parts of the upstream broker that this broker does not have.
+    // Report fixed values for those keys.
     for key in ZEROS {
         table.put(key, "0");
     }
@@ -95,7 +97,8 @@ fn collect_statistics(context: &BrokerContext) -> BTreeMap<String, String> {
     add_traffic(&mut table, broker);
     add_storage(&mut table, broker, &store_stats);
 
-    // For each delay level, the offset up to which it is delivered and the end of its queue.
+    // For each delay level, report the offset up to which its messages have been delivered, and the
+    // end offset of its queue.
     for (level, delivered_offset, max_offset) in broker.schedule.progress() {
         table.put(
             &format!("scheduleMessageOffset_{level}"),
@@ -118,7 +121,7 @@ fn add_broker_status(table: &mut RuntimeTable, context: &BrokerContext) {
     table.put("brokerVersion", VERSION);
     table.put("brokerVersionDesc", VERSION_DESC);
 
-    // `podName` and `rocketClusterVersion` are our own keys.
+    // Upstream does not have the keys `podName` and `rocketClusterVersion`.
     if let Some(pod) = broker_core::node::settings::own_pod() {
         table.put("podName", pod);
     }
@@ -127,8 +130,8 @@ fn add_broker_status(table: &mut RuntimeTable, context: &BrokerContext) {
     let is_active = broker.node.is_master() || broker.acting_master.is_acting();
     table.put("brokerActive", is_active);
 
-    // `notReady` is our own key. It has the text of `/readyz`, for tools that cannot reach the HTTP
-    // port.
+    // Upstream does not have the key `notReady`. Its value is the reason that `/readyz` gives, for
+    // tools that cannot reach the HTTP port.
     if let Err(reason) = context.ready() {
         table.put("notReady", reason);
     }
@@ -139,10 +142,13 @@ fn add_broker_status(table: &mut RuntimeTable, context: &BrokerContext) {
         }
     }
 
-    // `openTransactions` is our own key. Tools cannot compute it, because the offsets of the half
-    // topic give only an upper bound.
-    let half_end = broker.store.max_offset(TRANS_HALF_TOPIC, 0);
-    table.put("openTransactions", broker.half_messages.count(half_end));
+    // Upstream does not have the key `openTransactions`. Tools cannot compute this number
+    // themselves, because the offsets of the half-message topic give only an upper bound.
+    let half_topic_end_offset = broker.store.max_offset(TRANS_HALF_TOPIC, 0);
+    table.put(
+        "openTransactions",
+        broker.half_messages.count(half_topic_end_offset),
+    );
 }
 
 /// Adds the rates, totals and latencies of storing and reading messages.
@@ -181,8 +187,8 @@ fn add_traffic(table: &mut RuntimeTable, broker: &BrokerState) {
     );
     table.put("getMessageEntireTimeMax", stats.get_time_max_ms());
 
-    // The totals at the last two midnights and now, from which tools compute the traffic of
-    // yesterday and today.
+    // Report the message totals at three times: at the start of yesterday, at the start of today,
+    // and now. Tools subtract these totals to get the traffic of yesterday and of today.
     let totals = stats.midnight_totals();
     table.put(
         "msgPutTotalYesterdayMorning",
@@ -230,8 +236,8 @@ fn add_storage(table: &mut RuntimeTable, broker: &BrokerState, store_stats: &Sto
     }
     table.put("commitLogMaxOffset", max_offset);
 
-    // If the log cannot be read, omit this key instead of failing, because the other statistics
-    // matter most when the disk is failing.
+    // If the log cannot be read, omit `earliestMessageTimeStamp` instead of failing the request.
+    // The other statistics are needed most when the disk is failing.
     if let Ok(time) = broker.store.earliest_message_time() {
         table.put("earliestMessageTimeStamp", time);
     }

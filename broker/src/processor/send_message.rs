@@ -33,8 +33,8 @@ const VERSION_MAX_RECONSUME_TIMES: i32 = 121;
 /// Checks the message or batch of one send request, and appends it to the log. [`finish`] sends the
 /// response later.
 ///
-/// A send that exceeds a quota, or arrives during a master election, is deferred. Any other refusal
-/// is written to `out` immediately.
+/// A send that exceeds a quota, or arrives during a master election, is deferred and tried again
+/// later. For any other refusal, the error response is written to `out` immediately.
 pub(super) fn send(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -43,15 +43,16 @@ pub(super) fn send(
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
-    // `config` and `topics` are taken out of `local` and put back below. Cloning the `Arc`s would
-    // change their reference counts for each message.
+    // `local`, the connection's state, caches the configuration and the topic table. Take both out
+    // and put them back at the end, because cloning the `Arc`s would update their reference counts
+    // for each message.
     let config = local.config.take().unwrap_or_else(|| broker.node.config());
     let topic_table = local
         .topics
         .take()
         .unwrap_or_else(|| broker.metadata.topics.snapshot());
 
-    let epoch = broker.pending_send_acks.epoch();
+    let ack_epoch = broker.pending_send_acks.epoch();
     let appender = MessageAppender {
         broker,
         config: &config,
@@ -87,19 +88,20 @@ pub(super) fn send(
             has_created_topic = matches!(stored.topic, ResolvedTopic::Made(_));
             local.needs_commit_log_write = true;
             if !request.header.is_oneway() {
-                queue_ack(local, request, stored, epoch);
+                queue_ack(local, request, stored, ack_epoch);
             }
         }
-        // A quota makes the send wait. Return without putting the configuration and topics back,
-        // because they may change during the wait.
+        // A quota makes the send wait. Do not put the configuration and the topic table back into
+        // `local`, because they may change during the wait.
         Err(SendNotAppendedReason::Deferred(delay)) => {
             return local
                 .throttled_sends
                 .defer(broker, connection, request, delay);
         }
         Err(SendNotAppendedReason::Refused(refusal)) => {
-            // During a master election, hold the request instead of refusing it, unless this broker
-            // is shutting down without a successor.
+            // During a master election, hold the request instead of refusing it. Holding is
+            // pointless if this broker is the last master, which means that it is shutting down
+            // without a successor. `hold` returns `None` once the client has waited long enough.
             if refusal.is_not_master
                 && broker.node.elects_master()
                 && !broker.clients.forwarding.is_last_master()
@@ -114,14 +116,16 @@ pub(super) fn send(
     }
 
     local.config = Some(config);
-    // If this call created a topic, the next request must take a new snapshot, which contains it.
+    // If this send created a topic, the cached topic table lacks that topic. The next request must
+    // then take a new snapshot of the table.
     if !has_created_topic {
         local.topics = Some(topic_table);
     }
 }
 
-/// Queues the response to a stored message until the message is as durable as its level requires.
-/// If the name servers do not know the topic yet, the response also waits for its registration.
+/// Queues the response to a send whose message was stored. The response waits until the message is
+/// as durable as its acknowledgement level requires. If the name servers do not know the topic yet,
+/// the response also waits until the topic is registered with them.
 fn queue_ack(
     local: &mut RemotingConnectionState,
     request: &RemotingRequestView<'_>,
@@ -132,7 +136,8 @@ fn queue_ack(
     let payload = match stored.handle {
         Some(ProducerHandle::Transaction(id)) => SendAckPayload::HalfMessage(id),
         Some(ProducerHandle::Recall(handle)) => SendAckPayload::TimerMessage(handle),
-        // The response to a batch also needs the positions of the messages after the first.
+        // The response to a batch needs the log position of every message. `SendAck` has the first
+        // position, so the payload has the others.
         None if appended.records.len() > 1 => {
             SendAckPayload::Batch(appended.records[1..].iter().map(|r| r.phy_offset).collect())
         }
@@ -196,9 +201,9 @@ pub(super) fn finish(
         .enqueue(connection, &mut local.pending_acks);
 }
 
-/// Sends the response to a message whose topic was just created, once the topic is logged and
-/// registered with the name servers. A separate task does this, so that the connection's other
-/// requests need not wait.
+/// Responds to a send whose topic was just created. The response waits until the new topic is
+/// recorded in the commit log and registered with the name servers. A spawned task does the
+/// waiting, so that the connection's other requests are not delayed.
 fn respond_when_registered(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -209,15 +214,16 @@ fn respond_when_registered(
     let broker = Arc::clone(broker);
     let connection = Arc::clone(connection);
     runtime::task::spawn(async move {
-        // The response must also wait for the topic's record in the log. If the topic could not be
-        // logged, tell the producer that the message may be lost in a crash.
+        // Extend the log range that the response waits for, so that it includes the topic's record.
+        // If that record could not be appended, use the response code that tells the producer that
+        // a crash may lose the message.
         match wait_for_new_topic(&broker, &topic).await {
             Some(topic_end) => response.end_phy_offset = response.end_phy_offset.max(topic_end),
             None => response.response_code = response_code::FLUSH_DISK_TIMEOUT,
         }
 
-        // If the log has already reached `level`, `wait` returns the response, and it is sent here.
-        // Otherwise the table of pending acknowledgements keeps it and sends it later.
+        // If the log is already as durable as `level` requires, `wait` returns the response, and
+        // this task sends it. Otherwise `pending_send_acks` keeps the response and sends it later.
         let reached_offset = || broker.reached(level);
         if let Some(response) =
             broker
@@ -225,19 +231,20 @@ fn respond_when_registered(
                 .wait(level, &connection, response, reached_offset)
         {
             let mut out = BytesMut::new();
+            let remark = None;
             let id_buffer = &mut String::new();
             broker.pending_send_acks.encoder().write(
                 &mut out,
                 &response,
                 response.response_code,
-                None,
+                remark,
                 id_buffer,
             );
             connection.send_encoded(&out);
             let latency = response.received_at.elapsed();
             response.record(&broker.node.metrics, response.response_code, latency);
         } else if let Some(reason) = broker.store.poisoned() {
-            // The store has failed, so the log will never reach the response that was just queued.
+            // The store has failed, so the response that `wait` has just queued would wait forever.
             broker.pending_send_acks.fail_all(&reason);
         }
     });

@@ -160,9 +160,11 @@ impl ThrottledSends {
         self.due_at.is_none() && !self.current.is_charged
     }
 
-    /// Queues a request if it is a send to a topic that already has waiting sends, and serves it
-    /// otherwise. If there is no room to queue the send, it is refused, or, if it is oneway,
-    /// retried after a pause.
+    /// Serves a request, unless it is a send to a topic that already has waiting sends. Such a send
+    /// is queued behind them.
+    ///
+    /// If the queue has no room, a oneway send is retried after a pause, and any other send is
+    /// refused.
     #[cold]
     pub(super) fn queue_or_serve(
         dispatcher: &RequestDispatcher,
@@ -174,10 +176,14 @@ impl ThrottledSends {
         let broker = &dispatcher.broker_context.state;
         let throttled_sends = &mut local.throttled_sends;
 
-        // Find the topic of a send, qualified with its namespace like the keys of the queues. Any
-        // other request, and a send that cannot be parsed, has `None`.
-        let header = is_send(request.header.code).then(|| SendHeader::parse(&request.header).ok());
-        let topic = header.flatten().and_then(|header| {
+        // If the request is a valid send, find its topic. Qualify the topic with its namespace,
+        // because the keys of `by_topic` are qualified too.
+        let send_header = if is_send(request.header.code) {
+            SendHeader::parse(&request.header).ok()
+        } else {
+            None
+        };
+        let topic = send_header.and_then(|header| {
             let namespace = namespace::of_request(&dispatcher.broker_context, &request).ok()?;
             Some(match namespace {
                 Some(namespace) => namespace.qualify_topic(&header.topic, None).into(),
@@ -190,15 +196,18 @@ impl ThrottledSends {
             // No earlier send is in the way, so serve the request now.
             let was_charged = throttled_sends.current.is_charged;
             dispatcher.serve(connection, local, request, out);
-            // If `current` was charged, this request is the retry of a send that had paused the
-            // connection (see `defer`). Clear the flag, so that the next send pays its own charge.
+            // A send that was charged to its quota but could not be queued pauses the connection
+            // and leaves `is_charged` set (see `defer`). That send has now been retried. Clear the
+            // flag, so that the next send is charged again.
             if was_charged {
                 local.throttled_sends.current.is_charged = false;
             }
             return;
         };
 
-        if throttled_sends.push(broker, connection, &topic, &request, None) {
+        // The send has no delay of its own. It only waits for the earlier sends.
+        let is_queued = throttled_sends.push(broker, connection, &topic, &request, None);
+        if is_queued {
             return;
         }
 
@@ -236,8 +245,8 @@ impl ThrottledSends {
 
     /// Adds a send to its topic's queue. Returns false if there is no room.
     ///
-    /// `delay` is `Some` for a send that was already charged and must wait that long. It is `None`
-    /// for a send that only waits for the earlier sends of its topic.
+    /// `delay` is `Some` for a send that was already charged to its quota, and must wait that long.
+    /// It is `None` for an uncharged send, which only waits for the earlier sends of its topic.
     fn push(
         &mut self,
         broker: &BrokerState,
@@ -250,11 +259,15 @@ impl ThrottledSends {
         let now = Instant::now();
         let weight = request.frame_len + SEND_OVERHEAD_BYTES;
 
-        // The connection's limit applies only to uncharged sends, because refusing a charged one
-        // would waste its quota. Oneway sends have a memory pool of their own.
-        let memory = if delay.is_none() && self.bytes >= MAX_THROTTLED_BYTES {
-            None
-        } else if is_oneway {
+        // The connection's limit on queued bytes applies only to uncharged sends, because refusing
+        // a charged send would waste the quota that it has used.
+        let is_charged = delay.is_some();
+        if !is_charged && self.bytes >= MAX_THROTTLED_BYTES {
+            return false;
+        }
+
+        // Reserve the send's memory. Oneway sends have a memory pool of their own.
+        let memory = if is_oneway {
             broker.pools.throttled_oneway_sends.try_reserve(weight)
         } else {
             forward::reserve(broker, connection, weight)
@@ -263,13 +276,13 @@ impl ThrottledSends {
             return false;
         };
 
-        // Keep the request as the client sent it, because it is authenticated and qualified again
-        // when it is served.
+        // Keep the request exactly as the client sent it. When the request is served, it is
+        // authenticated again, and its names are qualified with its namespace again.
         let send = ThrottledSend {
             frame: Bytes::copy_from_slice(&request.as_sent().to_command().to_frame()),
             queued_at: now,
             is_oneway,
-            is_charged: delay.is_some(),
+            is_charged,
             delayed_refusal: None,
             _memory: memory,
         };
@@ -286,17 +299,18 @@ impl ThrottledSends {
         queue.refusable_count += usize::from(!is_oneway);
         queue.sends.push_back(send);
 
-        // The timer must fire when the queue resumes, or when this send expires if that is earlier.
+        // `self.due_at` says when `resume` must be called next. That must be no later than when
+        // this queue is retried, and no later than when this send expires.
         let due_at = queue.resume_at.min(now + MAX_DELAY);
         self.due_at = Some(self.due_at.map_or(due_at, |previous| previous.min(due_at)));
         true
     }
 }
 
-/// Serves the sends that are due, and rejects those that have waited for [`MAX_DELAY`].
+/// Serves the queued sends that are due, and refuses those that have waited for [`MAX_DELAY`].
 ///
 /// If the connection has closed, only oneway sends are kept, because the client already considers
-/// the others failed.
+/// all other sends failed.
 pub(super) fn resume(
     dispatcher: &RequestDispatcher,
     connection: &Arc<Connection>,
@@ -305,11 +319,15 @@ pub(super) fn resume(
 ) {
     let broker = &dispatcher.broker_context.state;
     let now = Instant::now();
-    // Take the queues out of `local`, because serving a send borrows `local` mutably. Serving also
-    // overwrites `current`, which may belong to a send that has paused the connection, so save it
-    // and restore it below.
+
+    // Take the queues out of `local`, because serving a send borrows `local` mutably.
     let mut queues = std::mem::take(&mut local.throttled_sends.by_topic);
-    let blocked_attempt = local.throttled_sends.current;
+
+    // A send outside the queues may have paused the connection, and its state is then in `current`.
+    // Serving the queued sends overwrites `current`, so save it here and restore it at the end.
+    let saved_attempt = local.throttled_sends.current;
+
+    // A closed connection no longer counts toward the quotas' connection limits.
     if !connection.is_open() {
         local.quota_permits.release();
     }
@@ -328,12 +346,13 @@ pub(super) fn resume(
     let throttled_sends = &mut local.throttled_sends;
     throttled_sends.due_at = queues.values().map(ThrottledSendQueue::due_at).min();
     throttled_sends.by_topic = queues;
-    throttled_sends.current = blocked_attempt;
+    throttled_sends.current = saved_attempt;
 }
 
-/// Serves the sends at the front of a topic's queue, if the queue is due, until one has to wait
-/// again. A send that has waited too long is refused instead, unless it is oneway. Returns the
-/// number of bytes freed.
+/// Serves the sends at the front of a topic's queue, if the queue's `resume_at` has come. Stops at
+/// the first send that has to wait again. Returns the number of bytes freed.
+///
+/// A send that has waited too long is refused instead of served, unless it is oneway.
 fn serve_due_sends(
     dispatcher: &RequestDispatcher,
     connection: &Arc<Connection>,
@@ -360,8 +379,9 @@ fn serve_due_sends(
                 refuse(broker, local, topic, &request, out);
             }
         } else {
-            // A failed sign-in leaves its delayed refusal in `local`. Swap in this send's own while
-            // it is served, so that it is not mixed up with that of another request.
+            // If a request fails authentication, its refusal is delayed and kept in
+            // `local.delayed_refusal`. Each queued send has its own such field. Swap the two fields
+            // while the send is served, so that no request gets another's refusal.
             std::mem::swap(&mut local.delayed_refusal, &mut send.delayed_refusal);
             local.throttled_sends.current = SendAttempt {
                 is_queued: true,
@@ -374,8 +394,9 @@ fn serve_due_sends(
             std::mem::swap(&mut local.delayed_refusal, &mut send.delayed_refusal);
         }
 
-        // Serving may have deferred the send again. Take that deferral from the connection, so that
-        // only this queue waits, with the send still at its front. Otherwise the send is done.
+        // `serve` may have deferred the send again, which would pause the whole connection. Move
+        // that delay to this queue, and keep the send at the queue's front. A send that was not
+        // deferred is finished.
         if let Some(delay) = connection.take_deferral() {
             send.is_charged = local.throttled_sends.current.is_charged;
             queue.resume_at = now + delay;

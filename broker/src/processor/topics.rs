@@ -31,41 +31,45 @@ pub(crate) fn update_and_create_topic(
     create_or_change(broker, request, None)
 }
 
-/// UPDATE_AND_CREATE_STATIC_TOPIC (513): like UPDATE_AND_CREATE_TOPIC, with the mapping of this
-/// broker's logical queues in the body.
+/// UPDATE_AND_CREATE_STATIC_TOPIC (513): like UPDATE_AND_CREATE_TOPIC, but the body also holds a
+/// mapping from the topic's logical queues to this broker's physical queues.
 ///
-/// A new mapping may add queues, but must keep the scope and the existing queues. Its epoch must
-/// not be older than the current one, unless the request has `force`.
+/// A new mapping may add queues, but must keep the scope and the queues of the current mapping. The
+/// new mapping's epoch must not be lower than the current mapping's, unless the request has the
+/// flag `force`.
 pub(crate) fn update_and_create_static_topic(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let mapping: TopicQueueMappingDetail = body(request)?;
+    let new_mapping: TopicQueueMappingDetail = body(request)?;
     let name = request.text_or_blank("topic");
-    if (&*mapping.topic, &*mapping.bname) != (name, broker.node.name()) {
+    if &*new_mapping.topic != name || &*new_mapping.bname != broker.node.name() {
         return Err(invalid(format!(
             "the mapping must be that of the topic {name} on {}",
             broker.node.name()
         )));
     }
 
-    if let Some(old_mapping) = mapping_of(broker, name) {
-        if mapping.epoch < old_mapping.epoch && !request.flag("force") {
+    if let Some(current_mapping) = mapping_of(broker, name) {
+        if new_mapping.epoch < current_mapping.epoch && !request.flag("force") {
             return Err(RequestError::system_error(format!(
                 "the static topic {name} has a mapping of the later epoch {}",
-                old_mapping.epoch
+                current_mapping.epoch
             )));
         }
 
-        let is_kept = |(logical, physical)| mapping.physical_id(logical) == Some(physical);
-        if mapping.scope != old_mapping.scope || !old_mapping.queues().all(is_kept) {
+        let keeps_physical_queue =
+            |(logical, physical)| new_mapping.physical_id(logical) == Some(physical);
+        if new_mapping.scope != current_mapping.scope
+            || !current_mapping.queues().all(keeps_physical_queue)
+        {
             return Err(invalid(format!(
                 "the static topic {name} can get more queues, but this broker does not remap those that it has"
             )));
         }
     }
 
-    create_or_change(broker, request, Some(Box::new(mapping)))
+    create_or_change(broker, request, Some(Box::new(new_mapping)))
 }
 
 fn mapping_of(broker: &BrokerState, name: &str) -> Option<Box<TopicQueueMappingDetail>> {
@@ -73,8 +77,8 @@ fn mapping_of(broker: &BrokerState, name: &str) -> Option<Box<TopicQueueMappingD
     topic.config.mapping_detail.clone()
 }
 
-/// Creates or updates the topic that `request` describes. If `mapping` is `None`, a static topic
-/// keeps its current mapping.
+/// Creates or updates the topic that `request` describes. `mapping` is the new queue mapping of a
+/// static topic. If it is `None`, a static topic keeps its current mapping.
 fn create_or_change(
     broker: &BrokerState,
     request: &RemotingCommand,
@@ -87,8 +91,9 @@ fn create_or_change(
         .topics
         .check_room(&broker.node.config(), [name])?;
 
-    // Absent fields get their defaults, even for an existing topic. Only `attributes` is a list of
-    // changes to the current values.
+    // A field that the request omits gets its default, even if the topic already exists. The
+    // exception is `attributes`: that field is a list of changes, which are applied to the current
+    // attributes.
     let current_attributes = broker
         .metadata
         .topics
@@ -103,7 +108,7 @@ fn create_or_change(
         perm: request.number_or("perm", TopicConfig::default().perm)?,
         topic_filter_type: match request.text_or_blank("topicFilterType") {
             "" => TopicConfig::default().topic_filter_type,
-            kind => TopicFilterType::from_name(kind),
+            filter_type_name => TopicFilterType::from_name(filter_type_name),
         },
         topic_sys_flag: request.number_or("topicSysFlag", 0)?,
         order: request.flag("order"),
@@ -133,7 +138,8 @@ fn create_or_change(
     ok()
 }
 
-/// UPDATE_AND_CREATE_TOPIC_LIST (18). Either all topics are changed or none.
+/// UPDATE_AND_CREATE_TOPIC_LIST (18): creates or updates several topics. Either all of them are
+/// changed or none.
 pub(crate) fn update_and_create_topic_list(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -148,7 +154,7 @@ pub(crate) fn update_and_create_topic_list(
         .topics
         .check_room(&broker.node.config(), names)?;
 
-    // Check and complete all configurations before storing any.
+    // Check all configurations and fill in their defaults before storing any of them.
     let is_super_user = has_super_user_rights(broker, request);
     for config in &mut list.topic_config_list {
         check_topic_name(broker, &config.topic_name)?;
@@ -159,13 +165,15 @@ pub(crate) fn update_and_create_topic_list(
             .get(&config.topic_name)
             .map(|topic| topic.config.attributes.clone());
 
-        // The attributes in the request are changes to the current ones. A static topic keeps its
-        // mapping.
+        // The attributes in the request are a list of changes. Apply them to the topic's current
+        // attributes.
         config.attributes = attributes::alter(
             attributes::of_topics,
             current_attributes,
             &attributes::changes(&config.attributes),
         )?;
+
+        // A static topic keeps its current queue mapping.
         config.mapping_detail = mapping_of(broker, &config.topic_name);
 
         add_defaults(broker, config, is_super_user);
@@ -256,7 +264,8 @@ pub(crate) fn delete_topic_list(
     delete_named_topics(broker, request, &list.topic_list)
 }
 
-/// Deletes topics together with their pop retry topics. Blocks.
+/// Deletes the topics `names`, together with the retry topics of the groups that pop them. Blocks
+/// the calling thread.
 ///
 /// A slave with a fixed role reports success without doing anything, because it copies the deletion
 /// from its master.
@@ -276,7 +285,9 @@ fn delete_named_topics(
     // Check all topics before deleting any.
     for name in names {
         check_topic_name(broker, name)?;
-        check_quota(broker, request, name, None)?;
+        // A deletion leaves no configuration, so it also removes the topic's quota.
+        let new_config = None;
+        check_quota(broker, request, name, new_config)?;
     }
 
     leases::block_until_loaded(broker)?;
@@ -285,8 +296,8 @@ fn delete_named_topics(
         let retry_topics = groups
             .iter()
             .flat_map(|group| pop_retry_topics(broker, group, name));
-        // Delete the topic itself last, so that a retried request still finds its remaining retry
-        // topics.
+        // Delete the retry topics first, and the topic itself last. If the deletion fails midway, a
+        // repeated request can then still find the remaining retry topics.
         confirm_deletion(broker, || {
             delete_topics(broker, retry_topics.chain([name.clone()]))
         })?;
@@ -381,39 +392,40 @@ pub(crate) fn get_system_topic_list(
     })
 }
 
-/// GET_TOPIC_STATS_INFO (202): the offset range of each queue, and the store time of its newest
-/// message, or 0 if it has none. Reads those messages, so it may block.
+/// GET_TOPIC_STATS_INFO (202): for each queue of a topic, the offset range and the store time of
+/// the newest message. The store time is 0 for a queue without messages. Reads the newest messages,
+/// so it may block.
 pub(crate) fn get_topic_stats_info(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let name = request.text("topic")?;
+    let topic_name = request.text("topic")?;
     let topic = broker
         .metadata
         .topics
-        .get(name)
-        .ok_or_else(|| RequestError::topic_absent(name))?;
-    broker.store.load_queues([name])?;
+        .get(topic_name)
+        .ok_or_else(|| RequestError::topic_absent(topic_name))?;
+    broker.store.load_queues([topic_name])?;
 
     let queue_stats = |queue_id| -> Result<_, RequestError> {
-        let min = broker.store.min_offset(name, queue_id).max(0);
-        let max = broker.store.max_offset(name, queue_id).max(0);
-        let last_update_timestamp = if max > 0 {
+        let min_offset = broker.store.min_offset(topic_name, queue_id).max(0);
+        let max_offset = broker.store.max_offset(topic_name, queue_id).max(0);
+        let last_update_timestamp = if max_offset > 0 {
             broker
                 .store
-                .store_time_at(name, queue_id, max - 1)?
+                .store_time_at(topic_name, queue_id, max_offset - 1)?
                 .unwrap_or(0)
         } else {
             0
         };
-        let offset = TopicOffset {
+        let queue_offsets = TopicOffset {
             last_update_timestamp,
-            max_offset: max,
-            min_offset: min,
+            max_offset,
+            min_offset,
         };
         Ok((
-            MessageQueue::new(name, broker.node.name(), queue_id),
-            offset,
+            MessageQueue::new(topic_name, broker.node.name(), queue_id),
+            queue_offsets,
         ))
     };
 
@@ -425,7 +437,7 @@ pub(crate) fn get_topic_stats_info(
         offset_table: (0..queue_count)
             .map(queue_stats)
             .collect::<Result<_, _>>()?,
-        topic_put_tps: Some(broker.node.stats.topic_tps(name)),
+        topic_put_tps: Some(broker.node.stats.topic_tps(topic_name)),
     };
     ok_keyed(request, &table)
 }

@@ -23,14 +23,16 @@ use crate::transaction::half_queue;
 
 /// Serves END_TRANSACTION, with which a producer commits or rolls back a half message.
 ///
-/// If the half message is in memory, as it usually is, the request is served at once; otherwise it
-/// is served on a thread that may block. As for a sent message, the response waits until the log is
-/// durable. Only errors that are known at once are written to `out`.
+/// If the half message is in memory, as it usually is, the request is served at once. Otherwise it
+/// is served on a thread that may block.
+///
+/// As with a send, the response is deferred until the log is durable. So `out` receives only the
+/// errors that are known at once.
 pub(super) fn end_transaction(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     principal: &Principal,
-    local: &mut RemotingConnectionState,
+    connection_state: &mut RemotingConnectionState,
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
@@ -40,8 +42,10 @@ pub(super) fn end_transaction(
         Err(error) => return error.write(request, out),
     };
 
-    let config = local.config.get_or_insert_with(|| broker.node.config());
-    let topics = local
+    let config = connection_state
+        .config
+        .get_or_insert_with(|| broker.node.config());
+    let topics = connection_state
         .topics
         .get_or_insert_with(|| broker.metadata.topics.snapshot());
     let appender = MessageAppender {
@@ -54,14 +58,14 @@ pub(super) fn end_transaction(
     match end_in_memory(&appender, &end_request) {
         // The request is served. Its response is sent once the log meets `durability`.
         Ok(Some(durability)) => {
-            local.needs_commit_log_write = true;
+            connection_state.needs_commit_log_write = true;
             if !response_context.correlation.oneway {
-                local
+                connection_state
                     .pending_acks
                     .push(response_context.pending(SendAckPayload::Done, durability));
             }
         }
-        // The half message must be read from disk.
+        // The half message is not in memory, so a blocking thread must read it from disk.
         Ok(None) => {
             let is_accepted =
                 end_on_blocking_thread(broker, connection, end_request, response_context);

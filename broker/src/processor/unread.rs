@@ -16,10 +16,11 @@ use super::handler::{RequestError, RequestHandlerResult, ok_json};
 use crate::group_topics::{ConsumerGroupTopics, popped_topic};
 use crate::pop::lite_lag::{LiteConsumerGroupLag, unclaimed_messages};
 
-/// Serves GET_UNREAD_MESSAGES: counts the delayed messages, the half messages, the unread messages
-/// of each consumer group, and the *unclaimed* messages, which are in topics that no group reads.
+/// Serves GET_UNREAD_MESSAGES. The response counts four kinds of messages: delayed messages, half
+/// messages of open transactions, the unread messages of each consumer group, and *unclaimed*
+/// messages, which are in topics that no group reads.
 ///
-/// It opens the queues of all topics, so it may block.
+/// This function opens the queues of all topics, so it may block.
 pub(crate) fn get_unread_messages(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
@@ -28,41 +29,43 @@ pub(crate) fn get_unread_messages(
         let remark = "this master is still reading which transactions are open";
         return Err(RequestError::system_error(remark));
     }
-    let Some(timer_count) = broker.timers.undelivered() else {
+    let Some(timer_delayed_count) = broker.timers.undelivered() else {
         let remark = "this master is still reading which messages are delayed";
         return Err(RequestError::system_error(remark));
     };
 
-    // Open all queues first, and fail if one cannot be read. Otherwise its messages would count as
-    // consumed.
+    // Open all queues first, and fail if one cannot be read. Otherwise the messages of an
+    // unreadable queue would count as consumed.
     broker.store.load_queues(broker.store.queues().keys())?;
     let half_queue_end = broker.store.max_offset(TRANS_HALF_TOPIC, 0);
     let delay_levels = broker.schedule.waiting().into_iter();
-    let delay_level_count: i64 = delay_levels.map(|level| level.message_count).sum();
+    let level_delayed_count: i64 = delay_levels.map(|level| level.message_count).sum();
 
     let group_topics = topics_by_group(broker);
     let mut unclaimed_counts = unclaimed_by_topic(broker, &group_topics);
     let unread_groups = unread_by_group(broker, &group_topics);
 
-    // All light queues share one entry, which is named after their common prefix.
-    let light_queue_count = unclaimed_in_light_queues(broker, &group_topics);
-    if light_queue_count > 0 {
-        unclaimed_counts.insert(LIGHT_QUEUE_PREFIX.to_owned(), light_queue_count);
+    // All light queues share one entry in `unclaimed_counts`. Its key is the common prefix of their
+    // names.
+    let unclaimed_light_count = unclaimed_in_light_queues(broker, &group_topics);
+    if unclaimed_light_count > 0 {
+        unclaimed_counts.insert(LIGHT_QUEUE_PREFIX.to_owned(), unclaimed_light_count);
     }
 
-    // While timers are disabled, it is unknown which timer messages were delivered, and waiting
-    // would not change that. So report all of them as unclaimed, which leaves it to the user
-    // whether they may be lost.
+    // While timers are disabled, the broker cannot tell which timer messages were delivered, and it
+    // delivers no more of them. So report all timer messages as unclaimed. The user must then
+    // decide whether they may be lost.
     let (first_timer, timers_end) = offset_range(broker, TIMER_TOPIC, 0);
     if !broker.timers.settings().enabled && timers_end > first_timer {
         unclaimed_counts.insert(TIMER_TOPIC.to_owned(), timers_end - first_timer);
     }
 
-    // Read the idle time last. If a retried message was appended to a queue that has already been
-    // counted, the short idle time tells the caller that the counts may be too low.
+    // `quiet_ms` is the time since the broker last stored a message. Read it after all counts: if a
+    // message, such as a retry, was stored in a queue that had already been counted, the small
+    // value warns the caller that the counts may be too low.
     ok_json(&UnreadMessages {
         quiet_ms: broker.node.stats.idle_ms(),
-        delayed: delay_level_count + timer_count,
+        delayed: level_delayed_count + timer_delayed_count,
         half: i64::try_from(broker.half_messages.count(half_queue_end)).unwrap_or(i64::MAX),
         topics: unclaimed_counts,
         groups: unread_groups,
@@ -127,14 +130,14 @@ fn unread_by_group(
     broker: &BrokerState,
     group_topics: &TopicsByConsumerGroup,
 ) -> Vec<UnreadByGroup> {
-    let mut unread = Vec::new();
+    let mut unread_groups = Vec::new();
     for (group, subscribed_topics) in group_topics {
-        let members = broker.clients.consumers.group(group);
+        let online_members = broker.clients.consumers.group(group);
         // Broadcasting members keep their own offsets, so the broker cannot tell what they have
-        // read. If the group has no other members, count only the topics with committed offsets,
-        // which belong to clustering members that are offline.
-        let counted_topics = match &members {
-            Some(members) if members.has_only_broadcasting_members() => {
+        // read. If all online members are broadcasting, count only the topics in which the group
+        // has committed offsets. Those offsets come from clustering members that are now offline.
+        let counted_topics = match &online_members {
+            Some(online_members) if online_members.has_only_broadcasting_members() => {
                 &ConsumerGroupTopics::of(broker, group).committed()
             }
             _ => subscribed_topics,
@@ -143,23 +146,25 @@ fn unread_by_group(
             broker.store.is_light_queue(topic) || broker.metadata.topics.get(topic).is_some()
         });
 
-        // A group that is bound to a parent topic also has unread messages in its lite topics.
-        let lite_count =
-            LiteConsumerGroupLag::of(broker, group, 0).map(|lag| lag.unacked_message_count);
+        // A group that is bound to a parent topic also has unread messages in that topic's lite
+        // topics. Only their total is needed, not a ranking of the lite topics.
+        let ranking_len = 0;
+        let lite_count = LiteConsumerGroupLag::of(broker, group, ranking_len)
+            .map(|lag| lag.unacked_message_count);
         let messages = existing_topics
             .map(|topic| unread_count(broker, group, topic))
             .chain(lite_count)
             .sum();
 
         if messages > 0 {
-            unread.push(UnreadByGroup {
+            unread_groups.push(UnreadByGroup {
                 group: group.clone(),
                 messages,
-                online: members.is_some(),
+                online: online_members.is_some(),
             });
         }
     }
-    unread
+    unread_groups
 }
 
 /// The number of messages in a topic that a group has not consumed. Messages that were pulled or
@@ -173,18 +178,21 @@ fn unread_count(broker: &BrokerState, group: &str, topic: &str) -> i64 {
     queue_ids(broker, topic).map(unread_in_queue).sum()
 }
 
-/// The number of unclaimed messages in each topic that has any. System topics are omitted.
+/// Returns the number of *unclaimed* messages in each topic that has any. Unclaimed messages are
+/// still needed, or were never consumed, but no current consumer group is responsible for them.
+/// System topics are omitted.
 ///
-/// - In a topic that no group reads, these are the messages that its slowest former reader has not
-///   consumed, or all messages if it never had a reader.
-/// - In a compacted topic, these are all messages, because they are state that later consumers
-///   need.
-/// - In a parent of lite topics, they are counted by [`unclaimed_messages`].
+/// - In a topic that no group reads, the unclaimed messages are those that the slowest former
+///   reader has not consumed. If the topic never had a reader, all messages are unclaimed.
+/// - In a compacted topic, all messages are unclaimed, because they hold state that future
+///   consumers need.
+/// - In a parent of lite topics, the unclaimed messages are those in lite topics that no group
+///   consumes (see [`unclaimed_messages`]).
 fn unclaimed_by_topic(
     broker: &BrokerState,
     group_topics: &TopicsByConsumerGroup,
 ) -> BTreeMap<String, i64> {
-    let read_topics: BTreeSet<&String> = group_topics.values().flatten().collect();
+    let topics_with_readers: BTreeSet<&String> = group_topics.values().flatten().collect();
     let topics = &broker.metadata.topics;
     let mut unclaimed_counts = BTreeMap::new();
 
@@ -194,12 +202,13 @@ fn unclaimed_by_topic(
         // parent of lite topics. Reading a parent as an ordinary topic does not acknowledge the
         // messages in its lite topics.
         let is_lite_parent = lite::is_parent(&topic.config.attributes);
-        let is_claimed = read_topics.contains(&name) && !topic.is_compacted && !is_lite_parent;
+        let is_claimed =
+            topics_with_readers.contains(&name) && !topic.is_compacted && !is_lite_parent;
         if topics.is_system_topic(&name) || is_claimed {
             continue;
         }
 
-        let messages = if is_lite_parent {
+        let unclaimed_count = if is_lite_parent {
             unclaimed_messages(broker, &name)
         } else {
             match unread_by_slowest_group(broker, &name) {
@@ -207,8 +216,8 @@ fn unclaimed_by_topic(
                 _ => stored_count(broker, &name),
             }
         };
-        if messages > 0 {
-            unclaimed_counts.insert(name, messages);
+        if unclaimed_count > 0 {
+            unclaimed_counts.insert(name, unclaimed_count);
         }
     }
     unclaimed_counts

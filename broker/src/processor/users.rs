@@ -155,22 +155,24 @@ fn is_by_super_user(broker: &BrokerState, request: &RemotingCommand) -> bool {
         .all(|user| user.is_ok_and(|user| user.is_super()))
 }
 
-/// Rejects a change that affects a super user, unless a super user has requested it. `versions` are
-/// the affected user before and after the change.
+/// Rejects a change that affects a super user, unless a super user has requested the change.
+/// `user_versions` yields the affected user as it is before the change and as it is after the
+/// change.
 fn check_super_user_change<'a>(
     broker: &BrokerState,
-    from: SocketAddr,
+    client_address: SocketAddr,
     request: &RemotingCommand,
-    versions: impl IntoIterator<Item = &'a AclUser>,
+    user_versions: impl IntoIterator<Item = &'a AclUser>,
 ) -> Result<(), AclUserChangeError> {
-    // While authentication is disabled and the configuration defines no users, anybody may change a
-    // super user. Configured users exist even before authentication is enabled. Once there are any,
-    // only a super user may create another one, which could otherwise serve as a back door.
+    // Anybody may change a super user while authentication is disabled and the configuration
+    // defines no users. The protection begins as soon as the configuration defines a user, even if
+    // authentication is still disabled. Otherwise anybody could create a super user as a back door,
+    // for use after authentication is enabled.
     let config = &broker.node.settings.raw_config;
     let is_unprotected = !config.authentication_enabled
         && config.init_authentication_user.0.is_empty()
         && config.inner_client_authentication_credentials.0.is_empty();
-    let affects_super_user = versions
+    let affects_super_user = user_versions
         .into_iter()
         .any(|user| user.user_type == AclUserType::Super);
     if !affects_super_user || is_unprotected || is_by_super_user(broker, request) {
@@ -179,16 +181,22 @@ fn check_super_user_change<'a>(
 
     // Count and audit the rejection like any other denied access.
     let error = AclUserChangeError::NeedsSuperUser;
-    let user = request.text_or_blank(ACCESS_KEY);
+    let requester = request.text_or_blank(ACCESS_KEY);
     let denial = AclAccessDenied::Forbidden {
-        user: user.to_owned(),
+        user: requester.to_owned(),
         missing: error.to_string(),
     };
     broker.metadata.users.denial_counters.count(&denial);
 
     let operation = (request_code::name(request.code), request.code);
     let target_user = request.text_or_blank("username");
-    crate::authorization::audit(from, Some(user), operation, target_user, &Err(denial));
+    crate::authorization::audit(
+        client_address,
+        Some(requester),
+        operation,
+        target_user,
+        &Err(denial),
+    );
     Err(error)
 }
 
@@ -222,7 +230,7 @@ pub(super) fn check_quota_change(
 /// AUTH_CREATE_USER (3001). Fails if a user of this name already exists with other settings.
 pub(super) fn create_user(
     broker: &BrokerState,
-    from: SocketAddr,
+    client_address: SocketAddr,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let info = UserInfo {
@@ -236,15 +244,18 @@ pub(super) fn create_user(
     broker.metadata.users.change(&name, |old_user| {
         check_super_user_change(
             broker,
-            from,
+            client_address,
             request,
             old_user.into_iter().chain([&new_user]),
         )?;
+        // A new user starts without a quota, so any quota in the request is a change.
         check_quota_change(broker, request, [Quota::default(), new_user.quota])?;
+
+        let with_password = true;
         match old_user {
-            // An identical user is no error, because `mqadmin -c` sends the same request to the
-            // master and to each slave, which forwards it.
-            Some(old_user) if old_user.info(true) == new_user.info(true) => {
+            // Creating an identical user again is no error. `mqadmin -c` sends the request to the
+            // master and to each slave, and the slaves forward their requests to the master.
+            Some(old_user) if old_user.info(with_password) == new_user.info(with_password) => {
                 Ok(Some(old_user.clone()))
             }
             Some(_) => Err(AclUserChangeError::AlreadyExists(name.clone())),

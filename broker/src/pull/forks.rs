@@ -76,12 +76,14 @@ impl Consumer<'_> {
         offset.min(fork.end_offset)
     }
 
-    /// Identifies the consumer, and finds the oldest fork that it has not crossed. Returns `None`
-    /// if it has crossed all forks, or belongs to a system group.
+    /// Identifies the consumer, and finds the oldest fork that the consumer has not crossed.
+    /// Returns `None` if the consumer has crossed all forks, or belongs to a system group.
     ///
-    /// It also records new crossings. In particular, a consumer crosses all forks by using an
-    /// `offset` past the fork that this broker has offered to it, for example as the end of the
-    /// queue.
+    /// A *fork* is a point at which the log may have lost its tail. A consumer has *crossed* a fork
+    /// once its offset can no longer come from the lost messages.
+    ///
+    /// Also records the crossings that it discovers. `offset` is the offset from which the consumer
+    /// wants to read.
     fn uncrossed_fork(
         &self,
         broker: &BrokerState,
@@ -94,7 +96,7 @@ impl Consumer<'_> {
         }
 
         // A broadcasting member keeps its own offsets, so its crossings are tracked by its client
-        // id. That id is unknown until the member has sent a heartbeat.
+        // id. The client id is unknown until the member has sent a heartbeat.
         let group = QueueReader::of_group(self.group, self.topic, self.queue_id);
         let members = broker.clients.consumers.group(self.group);
         let client_id = members
@@ -122,8 +124,9 @@ impl Consumer<'_> {
             state_log.cross_fork(&consumer, fork);
         }
 
-        // The group's committed offset is relevant only if the consumer shares it, and if it has
-        // already been checked against the end of the queue.
+        // The group's committed offset is relevant only under two conditions. The consumer must use
+        // that offset, which a broadcasting member does not. And the broker must already have
+        // checked that the offset is not past the end of the queue.
         let offsets = &broker.metadata.offsets;
         let uses_committed_offset =
             !is_broadcasting && !offsets.is_unchecked(self.topic, self.queue_id);
@@ -133,14 +136,16 @@ impl Consumer<'_> {
             None
         };
 
-        // Forks from before a deletion of the topic are ignored, because its offsets began anew.
+        // If the topic was deleted after a fork, ignore that fork, because the topic's offsets have
+        // started again from 0.
         let now = broker.node.clock.monotonic();
         let has_same_topic =
             |position: u64| !state_log.is_deleted(self.topic, position.cast_signed());
         let fork = forks.first_uncrossed(&consumer, committed_offset, now, has_same_topic)?;
 
-        // An offset that this broker has offered since the last fork cannot come from lost
-        // messages.
+        // This broker may itself have offered `offset` to the consumer since the newest fork, for
+        // example as the end of the queue. Such an offset cannot come from lost messages. If it is
+        // at or past the fork, the consumer has crossed all forks.
         let was_offered = forks.was_offered(self.address, self.topic, self.queue_id, offset);
         if was_offered && offset >= fork.end_offset {
             state_log.cross_fork(&consumer, fork.newest);

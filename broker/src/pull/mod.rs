@@ -267,11 +267,12 @@ fn exceeds_cold_read_limit(broker: &BrokerState, job: &ValidatedPullRequest) -> 
             .is_ok_and(|is_in_memory| is_in_memory == Some(false))
 }
 
-/// Slows down a group that has read too much cold data.
+/// Slows down a consumer group that has read too much *cold* data, which is the old part of the
+/// log.
 ///
-/// A push consumer gets SYSTEM_BUSY and retries later. A pull consumer might not retry, so its pull
-/// is delayed and then gets one message. If too many pulls are already delayed, it gets SYSTEM_BUSY
-/// too.
+/// A push consumer gets SYSTEM_BUSY and retries later. A pull consumer might not retry, so its
+/// request is delayed and then answered with one message. If too many requests are already delayed,
+/// a pull consumer gets SYSTEM_BUSY too.
 fn throttle(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -299,7 +300,9 @@ fn throttle(
     runtime.spawn(async move {
         tokio::time::sleep(COLD_PAUSE).await;
         drop(permit);
-        read_from_disk(&broker, &connection, job, true, None);
+        let has_waited = true;
+        let reserved_room = None;
+        read_from_disk(&broker, &connection, job, has_waited, reserved_room);
     });
 }
 
@@ -308,8 +311,8 @@ fn read_cold(broker: &Arc<BrokerState>, connection: &Arc<Connection>, job: Valid
     read_from_disk(broker, connection, job, false, None);
 }
 
-/// Waits in a new task until the connection and the memory budget have room for a response of
-/// `bytes`, and then reads the messages of the pull again.
+/// Waits in a new task for *room* for a response of `bytes`, and then reads the messages of the
+/// pull again. Room is the response's turn on the connection, plus its memory.
 ///
 /// Responds with SYSTEM_BUSY if too many pulls are already waiting, or if there is no room within
 /// [`MAX_MEMORY_WAIT`].
@@ -326,7 +329,7 @@ fn wait_for_room(
 
     runtime.spawn(async move {
         let acquire_room = async {
-            let _permit = waiting_permit.ok()?;
+            let _permit = waiting_permit.ok()?; // No permit: too many pulls are waiting.
             let turn = connection.response_turn().await?;
             let memory = broker.node.memory.responses.reserve(bytes).await;
             Some(ResponseRoom {
@@ -338,7 +341,8 @@ fn wait_for_room(
         if let Ok(Some(room)) = tokio::time::timeout(MAX_MEMORY_WAIT, acquire_room).await {
             // Read no more than was reserved, even if further messages have arrived meanwhile.
             job.max_bytes = job.max_bytes.min(bytes);
-            read_from_disk(&broker, &connection, job, true, Some(room));
+            let has_waited = true;
+            read_from_disk(&broker, &connection, job, has_waited, Some(room));
         } else {
             let remark = "[OVERLOAD]no memory for the response";
             let busy = RemotingCommand::error(response_code::SYSTEM_BUSY, remark);
@@ -413,8 +417,9 @@ fn read_from_disk(
 /// The part of [`read_from_disk`] that runs on the blocking thread: reads the messages of a pull,
 /// and sends the response.
 ///
-/// It reads nothing yet if the pull must first be throttled, or must wait for room. A pull that
-/// `has_waited` is not throttled, and one that has `room` does not wait again.
+/// If the pull must first be throttled, or must wait for room (the resources for a large response),
+/// the read is postponed. `has_waited` means that the pull has already been delayed, so it is not
+/// throttled again. `room` is set if the pull has already obtained its room.
 #[inline]
 fn read_blocking(
     broker: &Arc<BrokerState>,
@@ -448,8 +453,8 @@ fn read_blocking(
         rewind_to_promotion(broker, &job, &mut result);
     }
 
-    // `answer` leaves a small response in `out`. Otherwise `out` is empty, and nothing is sent
-    // here.
+    // `answer` leaves a small response in `out`, to be sent here. It sends a large response itself,
+    // and leaves `out` empty.
     answer(broker, connection, job, &result, draft, room);
     connection.send_encoded(&out);
 }
@@ -498,8 +503,8 @@ fn rewind_to_promotion(
     }
 }
 
-/// Tries to answer a pull from memory, without blocking. A small response is written to `out`. If
-/// the pull is not answered, the outcome returns it to the caller.
+/// Tries to answer the pull `job` from memory, without blocking. A small response is written to
+/// `out`. If the pull is not answered, the outcome hands `job` back to the caller.
 ///
 /// The outcome is [`PullAttemptOutcome::Wait`] only if `may_wait` is set.
 fn try_from_memory(
@@ -510,7 +515,7 @@ fn try_from_memory(
     may_wait: bool,
 ) -> PullAttemptOutcome {
     // A consumer whose offset was reset or rewound gets its new offset instead of messages.
-    if let Some(target) = moved_offset(broker, &job) {
+    if let Some(new_offset) = moved_offset(broker, &job) {
         let (_, default_broker_id) = job.suggested_broker_ids;
         let min_offset = job.queue.min_offset();
         let max_offset = job.queue.max_offset();
@@ -519,7 +524,7 @@ fn try_from_memory(
             response_code::PULL_OFFSET_MOVED,
             "OFFSET_RESET",
             default_broker_id,
-            (target, min_offset, max_offset),
+            (new_offset, min_offset, max_offset),
         ));
         return PullAttemptOutcome::Answered;
     }
@@ -531,8 +536,9 @@ fn try_from_memory(
         .get_message(Some(&job.queue), &request, draft.out)
     {
         NonBlockingGetOutcome::Done(result) if !has_read_lost_messages(&job, &result) => result,
-        // Either the messages are not in memory, or the consumer has read lost messages and needs a
-        // new offset. Both may require a read from disk.
+        // `Cold` means that the messages are not in memory. `Done` means here that the consumer has
+        // read messages that this master has since lost, and needs a new offset. Both cases may
+        // require a read from disk.
         NonBlockingGetOutcome::Done(_) | NonBlockingGetOutcome::Cold => {
             draft.discard();
             return PullAttemptOutcome::Cold(job);
@@ -549,7 +555,9 @@ fn try_from_memory(
         return PullAttemptOutcome::Wait(job);
     }
 
-    answer(broker, connection, job, &result, draft, None);
+    // The pull has not waited for room, which only a large response needs.
+    let reserved_room = None;
+    answer(broker, connection, job, &result, draft, reserved_room);
     PullAttemptOutcome::Answered
 }
 
@@ -578,7 +586,8 @@ fn has_read_lost_messages(job: &ValidatedPullRequest, result: &GetMessageResult)
 
 /// The response code and the remark for the status of a read (upstream `PullMessageProcessor`).
 fn code_and_remark(result: &GetMessageResult, requested_offset: i64) -> (i32, &'static str) {
-    // In an empty queue only offset 0 is valid. A consumer at any other offset must move.
+    // In an empty queue, only offset 0 is valid. A consumer at any other offset is told to correct
+    // its offset.
     let empty_queue_code = if requested_offset == 0 {
         response_code::PULL_NOT_FOUND
     } else {
@@ -626,14 +635,14 @@ fn verdict(
     result: &GetMessageResult,
 ) -> PullVerdict {
     let (code, remark) = code_and_remark(result, job.queue_offset);
-    let (id_for_slow_consumer, default_id) = job.suggested_broker_ids;
+    let (slow_consumer_broker_id, default_broker_id) = job.suggested_broker_ids;
     let verdict = PullVerdict {
         code,
         remark,
         suggested_broker_id: if result.suggest_pulling_from_slave {
-            id_for_slow_consumer
+            slow_consumer_broker_id
         } else {
-            default_id
+            default_broker_id
         },
         next_begin_offset: result.next_begin_offset,
     };
@@ -646,8 +655,9 @@ fn verdict(
             broker.metadata_sync.is_master_reachable(),
             broker.node.config().offset_check_in_slave,
         ),
-        // A master that may be behind the consumer must not rewind it. So it responds like a slave
-        // that has no master.
+        // The verdict would move the consumer back, but the consumer may have read newer messages
+        // from another broker of this group. Its offset must then be kept. So respond like a slave
+        // that cannot reach its master.
         _ if verdict.next_begin_offset < job.queue_offset
             && may_have_read_elsewhere(broker, job) =>
         {
@@ -672,15 +682,15 @@ fn may_have_read_elsewhere(broker: &BrokerState, job: &ValidatedPullRequest) -> 
     crate::forward::may_be_replaced(broker) || job.queue_offset <= job.queue.end_offset()
 }
 
-/// Adapts a response for a slave.
+/// Adapts the `verdict` on a pull to the case that this broker is a slave.
 ///
-/// While the master is reachable, consumers that are not far behind should read from it, so the
-/// response names the master as the next broker. If the slave has no messages for the consumer, the
-/// consumer retries there at once.
+/// While the master is reachable, consumers that are not far behind should read from the master.
+/// The response therefore suggests the master for the next pull. If the slave has found no
+/// messages, the consumer retries on the master at once.
 ///
-/// Only the master knows whether an offset is outside the queue: a slave may be behind, and its
-/// copy may start later. So the slave does not correct offsets, unless `corrects_offsets` is set
-/// (upstream `nextOffsetCorrection`).
+/// Only the master knows whether an offset is outside the queue, because the slave's copy of the
+/// queue may end earlier or start later. So the slave does not correct offsets, unless
+/// `corrects_offsets` is set (upstream `nextOffsetCorrection`).
 fn adapt_for_slave(
     verdict: PullVerdict,
     result: &GetMessageResult,
@@ -716,10 +726,10 @@ fn adapt_for_slave(
     }
 
     // The consumer stays on this slave. If its offset is past the slave's copy of the queue, the
-    // missing messages may still be replicated. PULL_NOT_FOUND makes the pull wait for them, as it
-    // does at the end of a queue.
-    let should_wait =
-        is_outside_queue && !corrects_offsets && result.status != GetMessageStatus::OffsetTooSmall;
+    // missing messages may still arrive from the master. PULL_NOT_FOUND makes the pull wait for
+    // these messages.
+    let is_past_end = is_outside_queue && result.status != GetMessageStatus::OffsetTooSmall;
+    let should_wait = is_past_end && !corrects_offsets;
     PullVerdict {
         code: if should_wait {
             response_code::PULL_NOT_FOUND
@@ -734,9 +744,11 @@ fn adapt_for_slave(
 /// Responds to a pull whose records are in `draft`.
 ///
 /// A small response is finished in the output buffer. A large response is sent directly on the
-/// connection, with records that other responses can share. It needs *room*: its turn on the
-/// connection, and memory. `room` is set if the pull has already waited for both. If there is no
-/// room, the response is discarded, and the pull waits for room and reads again.
+/// connection, and identical responses share one copy of the records.
+///
+/// A large response needs *room*: its turn on the connection, and memory. If there is no room now,
+/// the draft is discarded, and the pull waits for room and reads again. On that second attempt,
+/// `room` is set.
 fn answer(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -745,18 +757,18 @@ fn answer(
     mut draft: ResponseDraft<'_>,
     room: Option<ResponseRoom>,
 ) {
-    // Remember the size before the namespace is stripped: if the pull has to wait for room, it
-    // reads this many bytes from the store again.
+    // Remember the size of the records before the client's namespace is stripped from them. If the
+    // pull has to wait for room, it reads this many bytes from the store again.
     let stored_bytes = draft.records_len();
     if let Some(namespace) = &job.namespace {
         draft.strip_namespace(namespace);
     }
     let bytes = draft.records_len();
 
-    // A small response stays in the output buffer. Under memory pressure the limit is lower, and on
-    // a congested connection only an empty response is then small enough.
-    let pool = &broker.node.memory.responses;
-    let is_small = if pool.is_under_pressure() {
+    // A small response stays in the output buffer. Under memory pressure, the size limit is lower.
+    // If the connection is congested as well, only an empty response counts as small.
+    let memory_pool = &broker.node.memory.responses;
+    let is_small = if memory_pool.is_under_pressure() {
         bytes == 0 || (bytes <= SMALL_BYTES && !connection.is_congested())
     } else {
         bytes <= LARGE_BYTES
@@ -783,7 +795,7 @@ fn answer(
     {
         draft.discard();
         records
-    } else if let Some(memory) = reserved_memory.or_else(|| pool.try_reserve(bytes)) {
+    } else if let Some(memory) = reserved_memory.or_else(|| memory_pool.try_reserve(bytes)) {
         shared_buffers.insert(records_key, draft.into_records(memory))
     } else {
         draft.discard();
@@ -799,8 +811,9 @@ fn answer(
     connection.send_with_body(&head, records);
 }
 
-/// Records the delivery of `bytes` of records in the statistics, quotas and pull offsets, and
-/// returns the header of the response. A result without messages is counted as a miss.
+/// Records that a response delivers `bytes` of records: updates the statistics, the quotas and the
+/// pull offset. A result without messages is counted as an empty pull. Returns the header of the
+/// response.
 fn record_delivery(
     broker: &BrokerState,
     job: &ValidatedPullRequest,
@@ -814,11 +827,12 @@ fn record_delivery(
         next_begin_offset,
     } = verdict(broker, job, result);
 
-    // If the response takes the consumer up to a fork of the log, record that it has crossed the
-    // fork.
+    // A *fork* is a point after which the log has lost messages. If the response takes the consumer
+    // up to a fork, record that the consumer has crossed it.
     forks::advance(broker, job, next_begin_offset);
 
     if result.message_count > 0 {
+        // `stats.get` counts delivered messages, which upstream calls "gets".
         broker.node.stats.get(
             &job.topic.group_stats(&broker.node.stats, &job.group),
             u64::from(result.message_count),

@@ -16,8 +16,10 @@ use crate::request_error::RequestError;
 /// Serves a validated pull within the quotas of its user, topic and group.
 ///
 /// If earlier pulls have used up a quota, the pull is served after a delay. The quota is not
-/// checked again after that delay, so that each queue gets its turn. Fails if the delay would
-/// outlast the client's timeout, or if the quota allows no further connection or waiting poll.
+/// checked again after that delay, so that the pulls of one queue cannot starve those of another.
+///
+/// Fails if the delay would outlast the client's timeout. Also fails if a quota's limit on
+/// connections or on waiting polls is reached.
 pub(crate) fn serve_pull(
     broker: &Arc<BrokerState>,
     (connection, connection_permits): (&Arc<Connection>, &ConnectionQuotaPermits),
@@ -34,7 +36,8 @@ pub(crate) fn serve_pull(
         let max_delay = job.suspend_timeout.unwrap_or_default().max(MAX_DELAY);
         delay = quotas.admit_poll(max_delay, broker.node.clock.monotonic())?;
 
-        // Limit the batch, so that one response cannot exceed the quota by far.
+        // Limit the size of the response, so that a single response cannot greatly exceed the
+        // quota.
         let max_messages = u32::try_from(quotas.limit(QuotaKind::MessagesOut)).unwrap_or(u32::MAX);
         job.max_bytes = job.max_bytes.min(quotas.limit(QuotaKind::BytesOut));
         job.max_message_count = job.max_message_count.min(max_messages);
@@ -45,7 +48,8 @@ pub(crate) fn serve_pull(
         return Ok(());
     }
 
-    // The delayed pull counts as a waiting poll, and the delay shortens its wait for new messages.
+    // The delayed pull counts against the limit on waiting polls. The delay is subtracted from the
+    // time for which the pull may wait for new messages.
     job.admit_waiting()?;
     job.suspend_timeout = job.suspend_timeout.and_then(|time| time.checked_sub(delay));
     let broker = Arc::clone(broker);

@@ -58,8 +58,8 @@ impl AccessControlledRequest for PullRequest<'_> {
     }
 }
 
-/// Validates a pull in the same order as upstream `PullMessageProcessor`, commits the offset that
-/// it carries, and returns what has to be read.
+/// Validates a pull request, commits the consumer offset in that request, and returns what has to
+/// be read. The checks run in the same order as in upstream's `PullMessageProcessor`.
 pub(crate) fn check(
     broker: &Arc<BrokerState>,
     connection: &Connection,
@@ -83,8 +83,8 @@ pub(crate) fn check(
     // For a static topic, the client names a logical queue, which is mapped to a physical one.
     let queue_id = match &topic.config.mapping_detail {
         Some(mapping) => {
-            let field = request.header.ext_get(LOGICAL_FIELD);
-            physical_queue(mapping, header.queue_id, field.as_deref())?
+            let logical_field = request.header.ext_get(LOGICAL_FIELD);
+            physical_queue(mapping, header.queue_id, logical_field.as_deref())?
         }
         None => header.queue_id,
     };
@@ -108,16 +108,19 @@ pub(crate) fn check(
     let filter = subscription(broker, connection, header, config)?;
     let queue = open_queue(broker, &topic, queue_id)?;
 
-    // A master commits the offset that the pull carries. If the consumer has yet to cross a fork of
-    // the log, that offset may come from lost messages, so it is limited to the fork.
+    // Only a master commits the consumer offset in the request.
     let should_commit = header.sys_flag & flag::COMMIT_OFFSET != 0 && role == ReplicaRole::Master;
     let has_committed_past_end = should_commit && header.commit_offset > queue.max_offset();
+
+    // The log has a fork where messages were lost and their offsets were used again. If the
+    // consumer has yet to cross a fork, its offset may refer to the lost messages. So commit at
+    // most the offset of the fork.
     let fork = fork_ahead(broker, connection, principal, header, queue_id);
     if should_commit {
-        let limit = fork
+        let fork_offset = fork
             .as_ref()
             .map_or(i64::MAX, |ahead| ahead.fork.end_offset);
-        let offset = header.commit_offset.min(limit);
+        let offset = header.commit_offset.min(fork_offset);
         broker
             .metadata
             .offsets
@@ -145,8 +148,8 @@ pub(crate) fn check(
         max_message_count: u32::try_from(header.max_msg_nums).unwrap_or(0),
         max_bytes: header
             .max_msg_bytes
-            .and_then(|b| usize::try_from(b).ok())
-            .filter(|b| *b > 0)
+            .and_then(|bytes| usize::try_from(bytes).ok())
+            .filter(|bytes| *bytes > 0)
             .unwrap_or(usize::MAX),
         filter_memory: filter
             .reserve(&broker.node.memory)
@@ -430,8 +433,9 @@ fn subscription(
     )
 }
 
-/// The filter that the group's heartbeats have registered for the topic of a pull. Fails if the
-/// group may not read the topic, or if its subscription is missing, stale or invalid.
+/// Returns the filter that the consumer group has registered, through its heartbeats, for the topic
+/// of a pull. Fails if the group may not read the topic, or if its subscription is missing, stale
+/// or invalid.
 ///
 /// The checks run in upstream's order, which decides the error that a client sees.
 #[inline]
@@ -465,8 +469,8 @@ fn registered_filter(
         ));
     };
 
-    // The registered subscription is stale if the pull has a newer version that no heartbeat
-    // on this connection has reported yet.
+    // The pull carries the version of the consumer's subscription. The registered subscription is
+    // stale if that version is newer, and no heartbeat on this connection has reported it yet.
     let is_stale = subscription.sub_version < header.sub_version
         && !members.has_reported_version(connection.id(), &header.topic, header.sub_version);
     if is_stale {

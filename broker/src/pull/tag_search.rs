@@ -39,28 +39,29 @@ struct TagSearchCursor {
 }
 
 impl MessageQueryByTag<'_> {
-    /// Returns the matching records, newest first, up to `max_count` records and [`MAX_BYTES`].
-    /// Returns `None` if the search gives up after [`MAX_UNITS`] entries without a match. Blocks.
+    /// Returns `None` if the search gives up, because [`MAX_UNITS`] consume queue entries had no
+    /// match. Blocks.
     ///
     /// Each queue is scanned backwards in batches. The queues are merged by log position, because a
     /// newer record has a higher position.
     pub(crate) fn run(&self, store: &MessageStore) -> Result<Option<Vec<Bytes>>, ReadError> {
         let mut cursors = self.cursors(store)?;
-        // The log positions of the scanned entries that have the hash of the tag, highest first.
+        // The *candidates* are the log positions of the scanned entries whose tag hash matches. The
+        // heap yields the highest position first.
         let mut candidates = BinaryHeap::new();
         let mut records = Vec::new();
         let mut record_bytes = 0;
         let mut scanned_count = 0;
 
         loop {
-            // Choose the queue whose unscanned entries may be the newest.
+            // Choose the queue whose unscanned entries may reach furthest into the log.
             cursors.retain(|cursor| !cursor.unscanned_queue_offsets.is_empty());
             let newest_cursor = cursors
                 .iter_mut()
                 .max_by_key(|cursor| cursor.end_phy_offset);
 
-            // Read the candidates that are newer than every unscanned entry: no later batch can
-            // contain a match that belongs before them.
+            // Read the candidates that are newer than every unscanned entry. Their place in the
+            // result is final, because later batches can find only older records.
             let unscanned_end = newest_cursor
                 .as_ref()
                 .map_or(0, |cursor| cursor.end_phy_offset);
@@ -87,14 +88,16 @@ impl MessageQueryByTag<'_> {
                 return Ok(Some(records));
             };
             if scanned_count >= MAX_UNITS {
+                // Giving up is reported as `None` only if nothing has been found.
                 return Ok((!records.is_empty()).then_some(records));
             }
             scanned_count += self.scan_batch(store, cursor, &mut candidates)?;
         }
     }
 
-    /// Scans the last [`BATCH_UNITS`] unscanned entries of a queue, and adds the log positions of
-    /// those with the hash of the tag to `candidates`. Returns the number of scanned entries.
+    /// Scans the newest [`BATCH_UNITS`] consume queue entries (*units*) that `cursor` has not
+    /// scanned yet. If an entry's tag hash matches, adds the log position of its record to
+    /// `candidates`. Returns the number of scanned entries.
     fn scan_batch(
         &self,
         store: &MessageStore,
@@ -112,17 +115,20 @@ impl MessageQueryByTag<'_> {
         let tag_hash = tags_code(self.tag);
         let previous_end = cursor.end_phy_offset;
         for (position, _, unit_hash) in units {
-            // If retention has moved the start of the queue, the batch begins later than requested.
-            // Skip the entries that an earlier batch has already covered.
+            // If retention has deleted the start of the queue, the batch begins later than
+            // requested, and may overlap the previous batch. Skip the entries that the previous
+            // batch has covered.
             if position >= previous_end {
                 continue;
             }
 
-            // Move the cursor back to this entry, unless the entry only fills a gap (position 0).
+            // Move the cursor back to this entry. An entry with position 0 only fills a gap in the
+            // queue, and has no record.
             if position > 0 {
                 cursor.end_phy_offset = cursor.end_phy_offset.min(position);
             }
 
+            // The search returns only records before `self.end_phy_offset`.
             if unit_hash == tag_hash && position.unsigned_abs() < self.end_phy_offset {
                 candidates.push(position);
             }

@@ -197,11 +197,15 @@ impl CompactionService {
         }
     }
 
-    /// Prepares a prefix of the log for deletion: every key with a record in the prefix then has a
-    /// newer record after it, or is deleted. The prefix reaches at least to `min_end`.
+    /// Prepares a prefix of the log for deletion. The prefix reaches at least to the position
+    /// `min_end`.
     ///
-    /// Fails with [`CompactionError::Full`] while compaction is paused because it frees too little
-    /// of a nearly full disk.
+    /// Compacted topics must keep the newest record of each key, so such records are copied to the
+    /// end of the log. Afterwards, every key in the prefix has a newer record after the prefix, or
+    /// is a deleted key.
+    ///
+    /// On a nearly full disk, compaction pauses if it frees too little space. During such a pause,
+    /// this fails with [`CompactionError::Full`].
     fn release(&self, min_end: u64) -> Result<DeletableLogPrefix, CompactionError> {
         let BrokerState {
             store,
@@ -224,32 +228,33 @@ impl CompactionService {
             return Err(CompactionError::Full);
         }
 
-        // With room for the copies, prepare a quarter of the log in whole files, so that the topics
-        // are scanned less often.
+        // If the disk has room for the copies, extend the prefix to a quarter of the log, rounded
+        // down to whole files. A longer prefix means that the topics are scanned less often.
         let mut end_phy_offset = if has_disk_room {
-            let quarter = log_start + log_bytes / 4;
-            min_end.max(quarter - quarter % store.segment_size())
+            let quarter_end = log_start + log_bytes / 4;
+            min_end.max(quarter_end - quarter_end % store.segment_size())
         } else {
             min_end
         };
 
-        // Each queue may shorten the prefix, but not below `min_end`.
-        let table = metadata.topics.snapshot();
-        for topic in table.iter().filter(|topic| topic.is_compacted) {
+        // A queue that cannot release the whole prefix yet shortens it, but not below `min_end`.
+        let topics = metadata.topics.snapshot();
+        for topic in topics.iter().filter(|topic| topic.is_compacted) {
             for queue_id in store.queues_of(topic.name()) {
                 let queue = store.queue(topic.name(), queue_id)?;
                 end_phy_offset = self.release_queue(&queue, min_end, end_phy_offset)?;
             }
         }
 
-        // On a nearly full disk, track whether the copying is worthwhile.
+        // On a nearly full disk, record how much the copying has freed. That decides whether
+        // compaction pauses.
         if !has_disk_room {
-            let copied = self.copied_bytes.load(Ordering::Relaxed) - copied_before;
-            let deletable = end_phy_offset.saturating_sub(log_start);
+            let copied_bytes = self.copied_bytes.load(Ordering::Relaxed) - copied_before;
+            let deletable_bytes = end_phy_offset.saturating_sub(log_start);
             let now = node.clock.monotonic();
             self.low_yield_backoff
                 .lock()
-                .record(deletable, copied, log_bytes, now);
+                .record(deletable_bytes, copied_bytes, log_bytes, now);
         }
 
         // The newer records must be on disk before the older ones are deleted.
@@ -263,11 +268,12 @@ impl CompactionService {
         }
     }
 
-    /// Prepares the log up to `target_end` for deletion, as far as this queue is concerned. Returns
-    /// the position up to which it may be deleted.
+    /// Makes sure that this queue no longer needs the log before the position `target_end`. Returns
+    /// the position up to which the queue allows the log to be deleted.
     ///
-    /// A master copies the records that must be kept. A slave waits for its master's copies, but
-    /// settles for a position below `target_end` if that is at least `min_end`.
+    /// The newest record of each key must be kept. A master copies such records to the end of the
+    /// log. A slave waits for its master's copies. The slave stops waiting as soon as the log may
+    /// be deleted up to `min_end`, so its result may be below `target_end`.
     fn release_queue(
         &self,
         queue: &Arc<ConsumeQueue>,
@@ -280,31 +286,38 @@ impl CompactionService {
             ..
         } = &*self.state;
 
-        // A scan holds a limited number of keys, so the outer loop goes through the queue in parts.
-        // The inner loop repeats until every key of the part has a record after `target_end`.
-        let mut queue_offset = queue.min_offset();
+        // A scan holds a limited number of keys, so the outer loop goes through the queue in parts,
+        // with one scan per part.
+        let mut part_start_offset = queue.min_offset();
         loop {
-            let epoch = acks.epoch();
+            let ack_epoch = acks.epoch();
             let mut scan = store
-                .newest_records(queue, queue_offset, target_end, self.signal.stop_flag())
+                .newest_records(
+                    queue,
+                    part_start_offset,
+                    target_end,
+                    self.signal.stop_flag(),
+                )
                 .map_err(|error| self.scan_error(error))?;
 
+            // Repeat until every key of this part has a record after `target_end`.
             loop {
                 let is_master = self.state.node.is_master();
-                // `catch_up` reads only visible records, so a master first waits until its appends
-                // are visible. Otherwise it could copy a record that is already superseded.
-                if is_master && !self.state.wait_written(store.appended_offset(), epoch) {
+                // `catch_up` drops the keys that have a newer record from the scan. It sees only
+                // records that have been written, so a master first waits for its pending appends.
+                // Otherwise the master could copy a record that is already superseded.
+                if is_master && !self.state.wait_written(store.appended_offset(), ack_epoch) {
                     return Err(CompactionError::InDoubt);
                 }
-                let keys_to_copy = scan
+                let uncopied_key_count = scan
                     .catch_up(self.signal.stop_flag())
                     .map_err(|error| self.scan_error(error))?;
-                if keys_to_copy == 0 {
+                if uncopied_key_count == 0 {
                     break;
                 }
 
                 if is_master {
-                    self.copy(queue, &scan, epoch)?;
+                    self.copy(queue, &scan, ack_epoch)?;
                     continue;
                 }
 
@@ -320,7 +333,7 @@ impl CompactionService {
             }
 
             match scan.next_part_offset() {
-                Some(next) => queue_offset = next,
+                Some(next) => part_start_offset = next,
                 None => return Ok(target_end),
             }
         }
@@ -347,28 +360,29 @@ impl CompactionService {
         !self.is_stopped()
     }
 
-    /// Appends a copy of each record of the scan that has no newer record, in batches. Damaged
-    /// records are dropped.
+    /// Appends, in batches, a copy of each record in `scan` that is still the newest of its key.
+    /// Damaged records are dropped.
     ///
-    /// `epoch` is the ack epoch at the start of the scan. If it has changed, the copies may be
-    /// lost, and this fails.
+    /// `ack_epoch` is the ack epoch at the start of the scan. That epoch changes whenever the
+    /// outcome of pending appends becomes unknown. After such a change the copies may be lost, so
+    /// this function fails.
     fn copy(
         &self,
         queue: &Arc<ConsumeQueue>,
         scan: &CompactionScan<'_>,
-        epoch: u64,
+        ack_epoch: u64,
     ) -> Result<(), CompactionError> {
         let records = scan.to_copy();
-        let mut rest = records.as_slice();
-        let mut bytes = Vec::new();
+        let mut remaining = records.as_slice();
+        let mut buffer = Vec::new();
 
-        while !rest.is_empty() {
-            let (batch, others) = rest.split_at(batch_len(rest));
-            rest = others;
+        while !remaining.is_empty() {
+            let (batch, after_batch) = remaining.split_at(batch_len(remaining));
+            remaining = after_batch;
 
-            // Read the batch into `bytes`. Each record gets its range in there, or `None` if it is
-            // unreadable.
-            bytes.clear();
+            // Read the batch into `buffer`. `ranges` has each record's range in `buffer`, or `None`
+            // for an unreadable record.
+            buffer.clear();
             let positions: Vec<(u64, u32)> = batch
                 .iter()
                 .map(|record| (record.phy_offset, record.size))
@@ -376,13 +390,13 @@ impl CompactionService {
             let ranges = self
                 .state
                 .store
-                .read_records(&positions, &mut bytes)
+                .read_records(&positions, &mut buffer)
                 .map_err(store::StoreError::Read)?;
 
-            let mut copies = Vec::with_capacity(batch.len());
+            let mut readable_records = Vec::with_capacity(batch.len());
             for (record, range) in batch.iter().zip(ranges) {
-                match range.and_then(|range| MessageRecordView::parse(&bytes[range]).ok()) {
-                    Some(view) => copies.push((*record, view)),
+                match range.and_then(|range| MessageRecordView::parse(&buffer[range]).ok()) {
+                    Some(view) => readable_records.push((*record, view)),
                     None => {
                         tracing::error!(
                             topic = queue.topic(),
@@ -394,19 +408,20 @@ impl CompactionService {
                 }
             }
 
-            let end = self.append(queue, scan, copies)?;
-            if !self.state.wait_written(end, epoch) {
+            let log_end = self.append(queue, scan, readable_records)?;
+            if !self.state.wait_written(log_end, ack_epoch) {
                 return Err(CompactionError::InDoubt);
             }
         }
         Ok(())
     }
 
-    /// Appends copies of the records that are still the newest of their key. Returns the end of the
-    /// log after that.
+    /// Appends a copy of each of `records` that is still the newest record of its key. Returns the
+    /// position at which the log ends afterwards.
     ///
     /// The store responds with `Busy` if it has no capacity, or if a producer has superseded one of
-    /// the records meanwhile. Each attempt therefore filters the records again.
+    /// the records meanwhile. The append is then retried, and each attempt first drops the
+    /// superseded records.
     fn append(
         &self,
         queue: &Arc<ConsumeQueue>,
@@ -414,7 +429,7 @@ impl CompactionService {
         mut records: Vec<(NewestKeyRecord, MessageRecordView<'_>)>,
     ) -> Result<u64, CompactionError> {
         let store = &self.state.store;
-        let mut tries = 0;
+        let mut attempts = 0;
         loop {
             if self.is_stopped() {
                 return Err(CompactionError::Stopped);
@@ -434,15 +449,19 @@ impl CompactionService {
                 .map(|((record, view), properties)| (*record, copy_of(queue, view, properties)))
                 .collect();
 
-            tries += 1;
+            attempts += 1;
             match store.append_copies(&copies) {
                 Ok(appended) => {
-                    let bytes = appended.end_phy_offset - appended.phy_offset;
-                    self.copied_bytes.fetch_add(bytes, Ordering::Relaxed);
+                    let appended_bytes = appended.end_phy_offset - appended.phy_offset;
+                    self.copied_bytes
+                        .fetch_add(appended_bytes, Ordering::Relaxed);
+
+                    // Make the store write the copies now.
                     store.drive();
                     return Ok(appended.end_phy_offset);
                 }
-                Err(PutError::Busy(_)) if tries < TRIES => {
+                Err(PutError::Busy(_)) if attempts < TRIES => {
+                    // Make the store write its pending appends, which frees capacity.
                     store.drive();
                     self.signal.sleep(RETRY_AFTER);
                 }

@@ -52,7 +52,8 @@ impl LiteTopicExpiryScanner {
         }
     }
 
-    /// Once the pending removals are confirmed, deletes the offsets and leases of their queues.
+    /// Once the log has confirmed the pending removal records, deletes the consumer offsets and the
+    /// pop leases of the removed queues.
     fn finish_removals(&mut self, broker: &BrokerState) -> Result<(), PutError> {
         let store = &broker.store;
         let is_confirmed =
@@ -67,22 +68,27 @@ impl LiteTopicExpiryScanner {
             .removals
             .iter()
             .flat_map(PendingLightQueueRemoval::names);
-        // Leave out the queues that a new message has recreated since their removal: they keep
-        // their offsets and leases.
+
+        // A new message may have recreated a queue since its removal. Such a queue keeps its
+        // offsets and leases.
         let removed_queues: Vec<&str> = names.filter(|q| store.light_queue(q).is_none()).collect();
         let removed_set: HashSet<&str> = removed_queues.iter().copied().collect();
 
-        // Remove the leases both before and after the offsets. Before, because a lease could commit
-        // an offset again. After, because a pop in between could create a lease from an old offset.
+        // Remove the leases twice. The first pass precedes the removal of the offsets, because a
+        // remaining lease could commit an offset again. The second pass follows it, because a pop
+        // between the two steps could create a new lease from an old offset.
         let remove_leases = || {
             let mut ended_leases = Vec::new();
             broker.pop_leases.remove_queues(|group, queue, _| {
                 let is_removed = removed_set.contains(queue);
-                ended_leases.extend(is_removed.then(|| (queue.to_owned(), group.to_owned())));
+                if is_removed {
+                    ended_leases.push((queue.to_owned(), group.to_owned()));
+                }
                 is_removed
             });
-            // A message that has just arrived may be blocked by a removed lease, so wake its
-            // consumers.
+
+            // A lease that has now ended may have blocked a newly arrived message, so wake the
+            // consumers of its queue.
             for (queue, group) in ended_leases {
                 broker.wake_consumers(&queue, &group);
             }
@@ -99,10 +105,11 @@ impl LiteTopicExpiryScanner {
         Ok(())
     }
 
-    /// Continues the search for expired queues, and appends their removal to the log.
+    /// Continues the scan for expired lite queues, and appends records to the log that remove the
+    /// queues found.
     fn search(&mut self, broker: &BrokerState) -> Result<(), PutError> {
-        // Wait until the previous removals are finished. Also wait until a new master has loaded
-        // the leases: each removal would restart that load, and all pops wait for it.
+        // Wait until the previous removals are finished. On a new master, also wait until the pop
+        // leases are loaded: each removal would restart the loading, which holds up all pops.
         if !self.removals.is_empty() || !broker.pop_leases.is_loaded() {
             return Ok(());
         }
@@ -113,13 +120,14 @@ impl LiteTopicExpiryScanner {
             .serving_consumers_since
             .get_or_insert_with(|| clock.monotonic());
         let min_ttl = Duration::from_millis(config.min_lite_ttl.unsigned_abs());
-        // After an outage or a restore, all queues may look expired. Give consumers `min_ttl` to
-        // read them before any is removed.
+
+        // After an outage or a restore, all queues may look expired. So give consumers `min_ttl` to
+        // read the queues before any queue is removed.
         if clock.monotonic().saturating_sub(serving_since) < min_ttl {
             return Ok(());
         }
 
-        // Begin a new search if the last one is finished and the interval has passed.
+        // Begin a new scan if the last one is finished and the interval has passed.
         let interval = Duration::from_millis(config.lite_ttl_check_interval.unsigned_abs());
         let is_due = |last: Duration| clock.monotonic().saturating_sub(last) >= interval;
         if self.scan_cursors.is_empty() && self.last_scan_at.is_none_or(is_due) {
@@ -128,8 +136,8 @@ impl LiteTopicExpiryScanner {
             self.scan_cursors = parents.map(|parent| (parent, 0)).collect();
         }
 
-        // Scan one page of a parent's queues at a time. A parent with more pages is pushed back
-        // with its next cursor.
+        // Scan the queues of each parent topic one page at a time. If a parent topic has more
+        // pages, it goes back into `scan_cursors` with the cursor of its next page.
         let mut expired = Vec::new();
         for _ in 0..PAGES_PER_STEP {
             let Some((parent, cursor)) = self.scan_cursors.pop() else {
@@ -159,8 +167,8 @@ impl LiteTopicExpiryScanner {
             }
         }
 
-        // Each removal record takes as many queues as fit into it. If the log rejects one, the next
-        // search finds the remaining queues again.
+        // Each removal record lists as many queues as fit into it. If the log rejects a record, the
+        // next scan finds the remaining queues again.
         let mut rest = &expired[..];
         while !rest.is_empty() {
             let removal = broker.state_log.remove_lite_queues(rest)?;

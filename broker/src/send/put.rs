@@ -232,15 +232,17 @@ impl<'a> MessageAppender<'a> {
     ) -> Result<(ResolvedTopic<'a>, i32), RequestError> {
         let header = request.header;
         if let Err(error) = self.broker.accepts_sends() {
-            // `is_not_master` lets the send wait for the next master. It stays false on a master
-            // that only lacks slaves, so that clients are rejected at once and use other groups.
+            // With `is_not_master` set, the send may wait until a new master is elected. The flag
+            // stays false on a master that merely has too few slaves, so that clients are rejected
+            // at once and use other broker groups.
             return Err(RequestError {
                 is_not_master: !is_serving_master(self.broker),
                 ..error.into()
             });
         }
 
-        // Limit the bytes that wait for a response, for the whole broker and for this connection.
+        // Limit the total size of the sends that still wait for their response. There is one limit
+        // for the whole broker, and one for each connection.
         let connection_bytes =
             i64::try_from(request.connection_in_flight_bytes).unwrap_or(i64::MAX);
         if self.broker.pending_send_acks.bytes_in_flight() > self.config.max_in_flight_bytes
@@ -276,9 +278,10 @@ impl<'a> MessageAppender<'a> {
         if request.body.len() > usize::try_from(self.config.max_message_size).unwrap_or(0) {
             return Err(self.too_large());
         }
-        // Reject an empty body: Java consumers of 4.x fail on it, and lose the other messages in
-        // the same response. Compacted topics are exempt, because there an empty message deletes a
-        // key.
+
+        // Reject an empty body. A 4.x Java consumer fails on such a message, and loses the other
+        // messages of the same pull response. Compacted topics are exempt, because there an empty
+        // message deletes a key.
         if request.body.is_empty() && !topic.is_compacted {
             return Err(RequestError::new(
                 response_code::MESSAGE_ILLEGAL,
@@ -288,9 +291,10 @@ impl<'a> MessageAppender<'a> {
         Ok((topic, queue_id))
     }
 
-    /// Completes the properties of a single message, and appends it. A message that was retried too
-    /// often goes to the dead-letter topic. A delayed, timer or half message goes to the system
-    /// topic in which it waits.
+    /// Completes the properties of a single message, and appends the message to the log.
+    ///
+    /// A message that was retried too often goes to the dead-letter topic. A delayed, timer or half
+    /// message is stored in a system topic, where it waits for its delivery.
     fn put_one(
         &self,
         scratch: &mut PutMessageBuffers,
@@ -300,8 +304,8 @@ impl<'a> MessageAppender<'a> {
     ) -> Result<AppendedMessage<'a>, RequestError> {
         let header = request.header;
 
-        // Copy the properties to the scratch buffer. `scanned` holds flags, and the ranges of the
-        // properties that are needed below.
+        // Copy the properties to the scratch buffer, and scan them. `scanned` holds flags such as
+        // `has_invalid_delay`, and the byte ranges of the tags, the keys and the unique key.
         let properties = &mut scratch.properties;
         properties.clear();
         let layout = header.append_properties(properties);
@@ -316,13 +320,14 @@ impl<'a> MessageAppender<'a> {
 
         // Choose the topic and the queue to which the message is finally delivered.
         let (topic, queue_id, is_dead_letter) = match self.dead_letter(request)? {
-            Some(dead_letters) => (ResolvedTopic::Made(dead_letters), 0, true),
-            // A message with a priority goes to the queue with that number, whichever queue the
-            // client chose (upstream 5.4 and newer).
+            // A dead-letter topic receives all messages in queue 0.
+            Some(dead_letter_topic) => (ResolvedTopic::Made(dead_letter_topic), 0, true),
+            // The priority of a message is used as its queue id, and overrides the queue that the
+            // client chose (as in upstream 5.4 and newer).
             None => match scanned.priority {
                 Some(priority) => {
-                    let highest = topic.config.write_queue_nums - 1;
-                    (topic, priority.min(highest).max(0), false)
+                    let highest_queue_id = topic.config.write_queue_nums - 1;
+                    (topic, priority.min(highest_queue_id).max(0), false)
                 }
                 None => (topic, queue_id, false),
             },
@@ -335,11 +340,13 @@ impl<'a> MessageAppender<'a> {
             ..
         } = handling;
 
+        // If the message also enters light queues, record those queues in its properties.
         if (scanned.is_multi_dispatch || topic.is_lite_parent) && !is_dead_letter {
             scanned = self.choose_light_queues(request, &topic, properties)?;
         }
 
-        // Complete the properties. Each change invalidates the ranges in `scanned`, so scan again.
+        // Complete the properties. Each change invalidates the ranges in `scanned`, so the
+        // properties are scanned again after it.
         debug_assert!(scanned.has_reserved_property || !has_broker_properties(properties));
         let needs_rewrite = scanned.has_reserved_property
             || scanned.has_delivery_time
@@ -362,12 +369,12 @@ impl<'a> MessageAppender<'a> {
             return Err(self.too_large());
         }
 
-        // A message that has to wait is stored in a system topic instead of its own. The schedule
-        // topic has one queue for each delay level, and its entries hold the delay instead of a tag
-        // hash.
+        // A message that has to wait is stored in a system topic instead of its own topic.
         let text_at = |range: Range<usize>| plain_text(&properties[range]);
         let waiting_topic;
         let (stored_topic, stored_queue_id, tags_code) = if delay_level > 0 {
+            // The schedule topic has one queue for each delay level. In its consume queues, the tags code
+            // holds the delay instead of a hash of the tags.
             waiting_topic =
                 system_topic(self.broker, SCHEDULE_TOPIC).map_err(|e| self.map_put_error(&e))?;
             let delay_ms = self.broker.schedule.levels().delay_ms(delay_level);
@@ -391,8 +398,8 @@ impl<'a> MessageAppender<'a> {
             queue: queue_of(self.broker, stored_topic, stored_queue_id)
                 .map_err(|e| self.map_put_error(&e))?,
             flag: header.flag,
-            // Clear the transaction bits, as upstream does. With them, the half message would not
-            // enter any queue.
+            // Clear the transaction bits, as upstream does. The store would not add a half message
+            // with these bits to any consume queue.
             sys_flag: header.sys_flag & !TRANSACTION_BITS,
             born_timestamp: header.born_timestamp,
             born_host: request.principal().address(),
@@ -407,7 +414,8 @@ impl<'a> MessageAppender<'a> {
         };
         let appended = self.append(&[message])?;
 
-        // A half message is counted for its real topic only when it is committed.
+        // In the statistics, a half message counts for the half topic now, and for its real topic only
+        // when it is committed.
         self.record_stats(
             if is_half_message {
                 stored_topic
@@ -416,12 +424,14 @@ impl<'a> MessageAppender<'a> {
             },
             &appended,
         );
+
+        // The producer of a timer message or a half message gets a handle that refers to the message.
         let handle = self.producer_handle(&topic, handling, unique_key);
         Ok(self.build_result(topic, queue_id, scanned.skips_store_wait, appended, handle))
     }
 
-    /// Decides whether a single message is a half message, is delayed, or waits for a delivery
-    /// time.
+    /// Decides how a single message is stored: as a half message, with a delay level, with a
+    /// delivery time (a timer slot), or as an ordinary message.
     #[inline]
     fn choose_handling(
         &self,
@@ -435,16 +445,18 @@ impl<'a> MessageAppender<'a> {
         let is_half_message =
             has_transaction_mark && self.is_half_message(header, scanned, properties)?;
 
-        // The delay of a half message starts when it is committed.
+        // A dead letter is never delayed. A half message is not delayed now, because its delay
+        // starts when it is committed.
         let delay_level = if is_dead_letter || is_half_message {
             0
         } else {
             scanned.delay_level.min(self.broker.schedule.levels().max())
         };
 
+        // A delay level takes precedence over a delivery time.
         let timer_slot = if scanned.has_delivery_time && delay_level <= 0 {
-            // A half message waits for its delivery time only after its commit, but an illegal time
-            // is rejected immediately.
+            // A half message gets its timer slot only after its commit. Its slot is still computed
+            // here, so that an illegal delivery time is rejected immediately.
             let slot = self.timer_slot(properties)?;
             if is_half_message { None } else { slot }
         } else {
@@ -459,8 +471,8 @@ impl<'a> MessageAppender<'a> {
         })
     }
 
-    /// Makes the changes to the properties that few messages need: removes the properties that
-    /// producers may not set, and adds those that `handling` requires.
+    /// Removes the properties that producers may not set, and adds the properties that `handling`
+    /// requires. Only few messages need this.
     #[inline]
     fn rewrite_properties(
         &self,
@@ -470,19 +482,25 @@ impl<'a> MessageAppender<'a> {
         topic: &Topic,
         queue_id: i32,
     ) -> Result<(), RequestError> {
-        // Remove the reserved properties first, because some of them are added below.
+        // Remove the reserved properties that the producer has set. This comes first, because the
+        // broker sets some of the same properties below.
         if scanned.has_reserved_property {
             strip_broker_properties(properties)?;
         }
+
+        // A delay level takes precedence over a delivery time.
         if scanned.has_delivery_time && handling.delay_level > 0 {
             remove_properties(properties, TIMER_PROPERTIES);
         }
+
+        // A dead letter is neither delayed nor dispatched to light queues.
         if handling.is_dead_letter {
             set_property(properties, "DELAY", b"0");
             remove_properties(properties, LIGHT_QUEUE_PROPERTIES);
         }
 
-        // A message that waits in a system topic records where it must be delivered.
+        // Delayed, half and timer messages wait in a system topic, so each of them records its real
+        // topic and queue.
         if handling.delay_level > 0 {
             set_property(properties, "REAL_TOPIC", topic.name().as_bytes());
             set_property(properties, "REAL_QID", queue_id.to_string().as_bytes());
@@ -532,11 +550,13 @@ impl<'a> MessageAppender<'a> {
             .then(|| ProducerHandle::Transaction(unique_key.into()))
     }
 
-    /// Decides which light queues a message enters, and returns a new scan of its properties.
+    /// Decides which light queues a message enters, updates the list of these queues in
+    /// `properties`, and returns a new scan of the properties.
     ///
-    /// Only the broker may name the queue of a lite topic. So if the producer's list of light
-    /// queues names one, or the topic has lite topics, that list is dropped. Otherwise a consumed
-    /// message that is sent again would re-enter its lite topic.
+    /// Each lite topic is stored in a light queue, and only the broker may put such a queue on the
+    /// list. So the producer's list is dropped if it names the queue of a lite topic, or if `topic`
+    /// is a parent of lite topics. Otherwise a consumed message that is sent again would re-enter
+    /// its lite topic.
     #[inline(never)]
     fn choose_light_queues(
         &self,
@@ -552,21 +572,21 @@ impl<'a> MessageAppender<'a> {
         }
 
         // A message for a lite topic enters that lite topic's queue.
-        if let Some(name_bytes) = find_property(properties, lite::LITE_TOPIC_PROPERTY)
+        if let Some(lite_topic_bytes) = find_property(properties, lite::LITE_TOPIC_PROPERTY)
             && topic.is_lite_parent
-            && !name_bytes.is_empty()
+            && !lite_topic_bytes.is_empty()
         {
-            let name = plain_text(name_bytes)?;
+            let name = plain_text(lite_topic_bytes)?;
             validate_lite_topic(self.config, name).map_err(|error| {
                 RequestError::new(response_code::MESSAGE_ILLEGAL, error.to_string())
             })?;
             let queue = lite::queue_name(topic.name(), name);
 
-            // Append the property and rotate it to the front, because the store looks for it only
-            // there.
-            let other_bytes = properties.len();
+            // The store finds the list of light queues only if it is the first property. So append
+            // the list, and then rotate it to the front.
+            let other_properties_len = properties.len();
             push_property(properties, lite::QUEUES_PROPERTY, queue.as_bytes());
-            properties.rotate_left(other_bytes);
+            properties.rotate_left(other_properties_len);
         }
 
         Ok(scan(properties))
@@ -622,16 +642,17 @@ impl<'a> MessageAppender<'a> {
         let header = request.header;
         self.check_batch_header(header)?;
 
-        // The messages inherit some of the properties in the request header. The buffer is only
-        // borrowed to extract those.
+        // The messages inherit some of the properties in the request header, such as a trace
+        // context. `buffer` serves as temporary space to extract these properties.
         let buffer = &mut scratch.properties;
         buffer.clear();
         header.append_properties(buffer);
-        let inherited = inheritable(buffer);
+        let inherited_properties = inheritable(buffer);
         buffer.clear();
 
-        // Collect the final properties of all messages in the buffer, one message after the other.
-        // The ranges in `scanned` are relative to the start of each message's properties.
+        // Now collect the final properties of all messages in `buffer`, one message after the
+        // other. The ranges in a message's `scanned` are relative to the start of that message's
+        // properties, not to the start of `buffer`.
         let mut entries: SmallVec<[BatchEntry<'_>; 16]> = SmallVec::new();
         for decoded in batch_messages(request.body) {
             let message =
@@ -643,11 +664,11 @@ impl<'a> MessageAppender<'a> {
             }
             let mut scanned = self.check_batch_message(&topic, message.properties, message.body)?;
 
-            let start = buffer.len();
-            if scanned.has_reserved_property
+            let properties_start = buffer.len();
+            let needs_rewrite = scanned.has_reserved_property
                 || scanned.is_transactional
-                || scanned.unique_key.is_empty()
-            {
+                || scanned.unique_key.is_empty();
+            if needs_rewrite {
                 let rewritten = self.rewrite_batch_properties(message.properties, &scanned)?;
                 scanned = scan(&rewritten);
                 buffer.extend_from_slice(&rewritten);
@@ -656,29 +677,32 @@ impl<'a> MessageAppender<'a> {
             }
             close_properties(buffer);
 
-            if !inherited.is_empty() {
+            if !inherited_properties.is_empty() {
                 // Every message gets a copy of the inherited properties. Without a limit on their
                 // total size, a small request could grow to gigabytes.
                 let max_bytes = usize::try_from(self.config.max_message_size).unwrap_or(0);
-                if inherited.len() * entries.len() > max_bytes {
+                if inherited_properties.len() * entries.len() > max_bytes {
                     return Err(self.too_large());
                 }
-                inherit(buffer, message.properties, &inherited);
+                inherit(buffer, message.properties, &inherited_properties);
             }
+
+            // `choose_light_queues` edits the properties of a single message, so split them off the
+            // buffer and append them again afterwards.
             if scanned.is_multi_dispatch || topic.is_lite_parent {
-                let mut properties = buffer.split_off(start);
+                let mut properties = buffer.split_off(properties_start);
                 scanned = self.choose_light_queues(request, &topic, &mut properties)?;
                 buffer.append(&mut properties);
             }
             buffer.extend_from_slice(&self.broker.node.added_message_properties());
 
-            if buffer.len() - start > MAX_PROPERTIES_BYTES {
+            if buffer.len() - properties_start > MAX_PROPERTIES_BYTES {
                 return Err(self.too_large());
             }
             entries.push(BatchEntry {
                 flag: message.flag,
                 body: message.body,
-                properties: start..buffer.len(),
+                properties: properties_start..buffer.len(),
                 scanned,
             });
         }
@@ -688,10 +712,10 @@ impl<'a> MessageAppender<'a> {
 
         // The buffer is complete, so the messages can now borrow their properties from it.
         let queue = queue_of(self.broker, &topic, queue_id).map_err(|e| self.map_put_error(&e))?;
-        let text = plain_text(buffer)?;
+        let all_properties = plain_text(buffer)?;
         let mut messages: SmallVec<[PutMessage<'_>; 16]> = SmallVec::with_capacity(entries.len());
         for entry in &entries {
-            let properties = &text[entry.properties.clone()];
+            let properties = &all_properties[entry.properties.clone()];
             messages.push(PutMessage {
                 queue,
                 flag: entry.flag,
@@ -838,8 +862,12 @@ impl<'a> MessageAppender<'a> {
 
     /// Resolves the topic of the request, and checks that producers may send to it.
     ///
-    /// It is an existing topic, a light queue, a topic that is created from the request's default
-    /// topic, or a retry topic that is created for an existing group.
+    /// The result is the first of these that applies:
+    ///
+    /// 1. an existing topic,
+    /// 2. a light queue,
+    /// 3. a new topic that is created from the request's default topic,
+    /// 4. a new retry topic for an existing consumer group.
     fn destination(
         &self,
         request: &Authorized<ProducerSendRequest<'_>>,
@@ -895,14 +923,21 @@ impl<'a> MessageAppender<'a> {
         // A group's retry topic is created even if automatic creation is off or the topic limit is
         // reached.
         if let Some(group) = name.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) {
+            // Fail if the group does not exist.
             self.retry_group(group)?;
+            let queue_count = 1;
             let topic = topics
-                .create_for_group(name, 1, perm::READ | perm::WRITE, header.unit_mode)
+                .create_for_group(
+                    name,
+                    queue_count,
+                    perm::READ | perm::WRITE,
+                    header.unit_mode,
+                )
                 .map_err(|e| self.map_put_error(&e))?;
             return Ok(ResolvedTopic::Made(topic));
         }
 
-        // Report the topic limit if that is what prevented the creation.
+        // The topic was not created. If the topic limit was the reason, report that error.
         topic_limit_check?;
         Err(RequestError::new(
             response_code::TOPIC_NOT_EXIST,

@@ -73,9 +73,13 @@ pub(crate) fn refuse_waiting_send(
 
 /// Charges a send to its quotas, and slows it down as its [`SendThrottleMode`] says.
 ///
-/// Returns how long the response must be delayed, which is zero except with `DelayedResponse`.
-/// Fails with `Deferred` if the caller must wait and repeat the send, and with `Refused` if the
-/// wait would be too long or the quota allows no further connection.
+/// Returns how long the response must be delayed. This is zero except in the mode
+/// `DelayedResponse`.
+///
+/// # Errors
+///
+/// - `Deferred` if the caller must wait and then repeat the send.
+/// - `Refused` if the wait would be too long, or if a quota allows no further connection.
 #[inline]
 pub(super) fn admit_send(
     broker: &BrokerState,
@@ -83,22 +87,28 @@ pub(super) fn admit_send(
     topic: &Topic,
 ) -> Result<Duration, SendNotAppendedReason> {
     let quotas = topic.quotas(request.principal().quota());
+
+    // A resumed send was already charged when it was deferred.
     if quotas.is_empty() || request.throttle_mode == SendThrottleMode::Resumed {
         return Ok(Duration::ZERO);
     }
+
+    // A oneway send is never rejected, because the producer would not learn of the rejection. So it
+    // skips the limit on connections.
     if request.throttle_mode != SendThrottleMode::Oneway {
         let admitted = quotas.admit_connection(request.quota_permits);
         admitted.map_err(RequestError::from)?;
     }
 
-    let messages = if request.is_batch {
+    let message_count = if request.is_batch {
         batch_messages(request.body).map_while(Result::ok).count()
     } else {
         1
     };
-    let bytes = request.body.len() + request.header.properties.raw().len();
+    let byte_count = request.body.len() + request.header.properties.raw().len();
 
-    // A send that must not be rejected may wait for any time.
+    // The quotas reject a send that would have to wait for longer than `max_delay`. Oneway sends
+    // and the rest of an admitted batch must not be rejected, so their delay is unlimited.
     let max_delay = match request.throttle_mode {
         SendThrottleMode::Oneway | SendThrottleMode::RestOfBatch => Duration::MAX,
         SendThrottleMode::Deferred { waited_ms } => {
@@ -108,7 +118,7 @@ pub(super) fn admit_send(
     };
     let now = || broker.node.clock.monotonic();
     let delay = quotas
-        .admit_send((messages as u64, bytes as u64), max_delay, now)
+        .admit_send((message_count as u64, byte_count as u64), max_delay, now)
         .map_err(RequestError::from)?;
 
     match request.throttle_mode {

@@ -82,8 +82,8 @@ async fn owning_master(broker: &BrokerState, request: &RecallRequest) -> Option<
     master_of(broker, &handle.topic, &handle.broker_name).await
 }
 
-/// Recalls a message that this broker has stored, by appending a recall record, and returns the
-/// message's id. Blocks until the record is durable.
+/// Recalls a delayed message that this broker has stored, so that it is not delivered. Appends a
+/// recall record, and blocks until that record is durable. Returns the id of the recalled message.
 fn recall_here(broker: &Arc<BrokerState>, request: &RecallRequest) -> Result<String, RequestError> {
     let config = broker.node.config();
     if !config.recall_message_enable {
@@ -96,10 +96,10 @@ fn recall_here(broker: &Arc<BrokerState>, request: &RecallRequest) -> Result<Str
     }
 
     let now_ms = broker.node.clock.now_ms();
-    if now_ms < config.start_accept_send_request_time_stamp
-        || !perm::is_writable(config.broker_permission)
-        || broker.accepts_sends().is_err()
-    {
+    let accepts_writes = now_ms >= config.start_accept_send_request_time_stamp
+        && perm::is_writable(config.broker_permission)
+        && broker.accepts_sends().is_ok();
+    if !accepts_writes {
         let code = response_code::SERVICE_NOT_AVAILABLE;
         return Err(recall_failed(code, "broker service not available"));
     }
@@ -116,10 +116,11 @@ fn recall_here(broker: &Arc<BrokerState>, request: &RecallRequest) -> Result<Str
         ));
     }
 
-    // The recall record has the delivery time of the message, so both land in the same timer slot.
-    // When the slot is due, the record cancels the message.
+    // The recall record has the same delivery time as the message, so both land in the same timer
+    // slot. When the slot is due, the recall record cancels the message. The body of the recall
+    // record is only a placeholder.
     let properties = recall_properties(request, &handle);
-    let epoch = broker.pending_send_acks.epoch();
+    let ack_epoch = broker.pending_send_acks.epoch();
     let stored = put_message(
         broker,
         &BrokerProducedMessage {
@@ -139,7 +140,7 @@ fn recall_here(broker: &Arc<BrokerState>, request: &RecallRequest) -> Result<Str
 
     let outcome = stored
         .map_err(DurabilityWaitError::from)
-        .and_then(|stored| broker.wait_durable(stored.end_phy_offset, epoch));
+        .and_then(|stored| broker.wait_durable(stored.end_phy_offset, ack_epoch));
     match outcome {
         Ok(response_code::SUCCESS) => Ok(handle.unique_key),
         Ok(code) => Err(recall_failed(code, "it is stored, but no slave has it")),
@@ -150,8 +151,8 @@ fn recall_here(broker: &Arc<BrokerState>, request: &RecallRequest) -> Result<Str
     }
 }
 
-/// Decodes the request's handle, and checks that it names a message of this topic and this broker
-/// that is not due yet.
+/// Decodes the request's recall handle, which names the message to recall. Checks that the message
+/// belongs to the request's topic and to this broker, and that the message is not due yet.
 fn validate_handle(
     broker: &Arc<BrokerState>,
     config: &BrokerConfig,

@@ -36,10 +36,12 @@ pub(crate) struct PendingDecision {
 }
 
 impl MessageAppender<'_> {
-    /// Commits a half message or rolls it back. A repeated decision changes nothing.
+    /// Commits a half message or rolls it back, according to the producer's `decision`. A repeated
+    /// decision changes nothing.
     ///
-    /// The table of half messages knows only the recent decisions. For an older message the op
-    /// queue must be read; if `may_block` is not set, `None` is returned instead.
+    /// The in-memory table of half messages knows only the recent decisions. For an older message,
+    /// the op queue must be read from disk, which blocks. If that read is needed but `may_block` is
+    /// false, nothing is done and `None` is returned.
     pub(super) fn end_transaction(
         &self,
         half: &HalfMessage<'_>,
@@ -49,7 +51,12 @@ impl MessageAppender<'_> {
         // Finish the transaction in the table first, so that only one of several concurrent
         // decisions is appended.
         let table = &self.broker.half_messages;
-        let half_queue_end = || self.broker.store.max_offset(TRANS_HALF_TOPIC, 0);
+        let half_queue_id = 0;
+        let half_queue_end = || {
+            self.broker
+                .store
+                .max_offset(TRANS_HALF_TOPIC, half_queue_id)
+        };
         let outcome = match table.finish(half.offset, half_queue_end()) {
             FinishHalfMessageOutcome::TooOld if may_block => {
                 match logged_state(self.broker, half.offset)? {
@@ -57,9 +64,10 @@ impl MessageAppender<'_> {
                     HalfMessageState::Moved => {
                         table.finish_undecided(half.offset, half_queue_end())
                     }
-                    // The message is too old for the table, so it was replaced, yet no op message
-                    // says so. Apache's broker or an acting slave has made a copy that does not
-                    // refer to this original, and a commit of both would deliver the message twice.
+                    // A message this old must have been replaced by a copy, yet no op message
+                    // records a move. So Apache's broker or a slave acting as master made the copy,
+                    // and the copy does not refer to this message. Refuse the decision, because
+                    // committing both would deliver the message twice.
                     HalfMessageState::Open => {
                         return Err(RequestError::system_error(
                             "this half message was replaced by a copy: only the answer to a check counts",
@@ -76,11 +84,12 @@ impl MessageAppender<'_> {
             FinishHalfMessageOutcome::NoSuchMessage => {
                 return Err(RequestError::system_error("no such half message"));
             }
-            // The first decision may not be on disk yet, so this response also waits for the log.
+            // This decision repeats an earlier decision, which may not be on disk yet. So the
+            // response waits for everything that has been appended to the log.
             FinishHalfMessageOutcome::AlreadyFinished => {
-                return Ok(Some(
-                    self.pending_decision(false, self.broker.store.appended_offset()),
-                ));
+                let skips_store_wait = false;
+                let log_end = self.broker.store.appended_offset();
+                return Ok(Some(self.pending_decision(skips_store_wait, log_end)));
             }
             FinishHalfMessageOutcome::NotLoaded => {
                 return Err(RequestError::new(
@@ -103,7 +112,8 @@ impl MessageAppender<'_> {
         result.map(Some)
     }
 
-    /// Appends the op messages that finish a half message and, for a commit, the real message.
+    /// Appends the producer's `decision` to the log, as op messages that mark the half message as
+    /// finished. For a commit, also appends the message to its real topic, where consumers see it.
     fn store_decision(
         &self,
         half: &HalfMessage<'_>,
@@ -113,14 +123,16 @@ impl MessageAppender<'_> {
         let record = &half.record;
         let op_topic =
             system_topic(broker, TRANS_OP_HALF_TOPIC).map_err(|e| self.map_put_error(&e))?;
-        let ops = OpMessages::new(half, HalfMessageState::Finished, 0);
+        let check_times = 0;
+        let ops = OpMessages::new(half, HalfMessageState::Finished, check_times);
         let properties = String::from_utf8_lossy(record.properties);
-        let scanned = scan(properties.as_bytes());
+        let known_properties = scan(properties.as_bytes());
         let mut messages: SmallVec<[BrokerProducedMessage<'_>; 4]> = SmallVec::new();
 
-        // Only a commit delivers a message. Its topic must exist, and must not have been deleted
-        // and recreated since the half message was stored.
-        let real_topic = match decision {
+        // `commit_topic` is the message's real topic for a commit, and `None` otherwise. That topic
+        // must exist, and must not have been deleted and recreated since the half message was
+        // stored.
+        let commit_topic = match decision {
             TransactionDecision::Commit => {
                 let Some(topic) = self.topics.get(half.real_topic) else {
                     return Err(RequestError::topic_absent(half.real_topic));
@@ -133,24 +145,27 @@ impl MessageAppender<'_> {
             TransactionDecision::Rollback | TransactionDecision::Unknown => None,
         };
 
-        if let Some(topic) = real_topic {
+        if let Some(topic) = commit_topic {
             messages.push(BrokerProducedMessage {
                 queue_id: topic.existing_queue_id(half.queue_id),
                 sys_flag: record.sys_flag & !sys_flag::TRANSACTION_MASK
                     | sys_flag::TRANSACTION_COMMIT,
                 prepared_transaction_offset: record.physical_offset,
-                delay_level: scanned.delay_level,
+                delay_level: known_properties.delay_level,
                 ..copy_of(record, topic, &properties)
             });
         }
         ops.push(&mut messages, broker, &op_topic);
 
         let appended = append_inner(broker, &messages).map_err(|e| self.map_put_error(&e))?;
-        if let (Some(topic), Some(record_info)) = (real_topic, appended.records.first()) {
+
+        // Count a committed message, which is the first appended record, in its topic's statistics.
+        if let (Some(topic), Some(record_info)) = (commit_topic, appended.records.first()) {
             let stats = &broker.node.stats;
-            stats.put(topic.stats(stats), 1, record_info.size.into());
+            let message_count = 1;
+            stats.put(topic.stats(stats), message_count, record_info.size.into());
         }
-        Ok(self.pending_decision(scanned.skips_store_wait, appended.end_phy_offset))
+        Ok(self.pending_decision(known_properties.skips_store_wait, appended.end_phy_offset))
     }
 
     /// Chooses how durable a decision must be before the response: as durable as a normal message.
@@ -210,31 +225,38 @@ pub(super) enum HalfMessageMoveReason {
     GiveUp,
 }
 
-/// Appends copies of half messages to their new queues, with op messages that mark the old ones as
-/// moved. In the result, record `i` is the copy for `moves[i]`, and the op messages follow.
+/// Moves half messages by appending a copy of each, and op messages that mark the old messages as
+/// moved. A message that is given up moves to TRANS_CHECK_MAX_TIME_TOPIC. Any other message moves
+/// to the end of the half queue.
+///
+/// In the result, record `i` is the copy for `moves[i]`, and the op messages follow.
 pub(super) fn move_half_messages(
     broker: &BrokerState,
     moves: &[(HalfMessage<'_>, HalfMessageMoveReason)],
 ) -> Result<AppendResult, PutError> {
     let half_topic = system_topic(broker, TRANS_HALF_TOPIC)?;
     let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
-    let has_give_up = moves
+    let is_any_given_up = moves
         .iter()
         .any(|(_, reason)| *reason == HalfMessageMoveReason::GiveUp);
-    let max_time_topic = if has_give_up {
+    let given_up_topic = if is_any_given_up {
         Some(on_demand_topic(broker, TRANS_CHECK_MAX_TIME_TOPIC)?)
     } else {
         None
     };
 
-    // The messages borrow their properties and op bodies, so build those first.
+    // The messages to append borrow their properties and the bodies of the op messages, so build
+    // those first. `copied_properties(None)` leaves the number of checks unchanged.
     let properties: Vec<Cow<'_, str>> = moves
         .iter()
         .map(|(half, reason)| match reason {
-            HalfMessageMoveReason::Check(times) => lossy(half.copied_properties(Some(*times))),
+            HalfMessageMoveReason::Check(check_times) => {
+                lossy(half.copied_properties(Some(*check_times)))
+            }
             HalfMessageMoveReason::Forward => lossy(half.copied_properties(None)),
-            // Let the copy refer to its original, so that it cannot be resumed after a late
-            // decision. If that makes the properties too long, keep them unchanged.
+            // `copied_properties` adds the offset of the original half message. With that offset,
+            // the copy cannot be resumed if the producer decides the transaction late. If the
+            // offset makes the properties too long, keep the old properties.
             HalfMessageMoveReason::GiveUp => match half.copied_properties(None) {
                 copied if copied.len() <= MAX_PROPERTIES_BYTES => lossy(copied),
                 _ => String::from_utf8_lossy(half.record.properties),
@@ -245,16 +267,17 @@ pub(super) fn move_half_messages(
     let ops: Vec<OpMessages> = moves
         .iter()
         .map(|(half, reason)| match reason {
-            HalfMessageMoveReason::Check(times) => OpMessages::of_moved(half, *times),
+            HalfMessageMoveReason::Check(check_times) => OpMessages::of_moved(half, *check_times),
             HalfMessageMoveReason::Forward | HalfMessageMoveReason::GiveUp => {
-                OpMessages::of_moved(half, 0)
+                let check_times = 0;
+                OpMessages::of_moved(half, check_times)
             }
         })
         .collect();
 
     let mut messages = Vec::with_capacity(moves.len() * 2);
     for ((half, reason), properties) in moves.iter().zip(&properties) {
-        let topic = match (reason, &max_time_topic) {
+        let topic = match (reason, &given_up_topic) {
             (HalfMessageMoveReason::GiveUp, Some(topic)) => topic,
             _ => &half_topic,
         };
@@ -273,8 +296,9 @@ fn lossy(properties: Vec<u8>) -> Cow<'static, str> {
     }
 }
 
-/// Puts a half message back to the end of the half queue, as if it had never been checked
-/// (RESUME_CHECK_HALF_MESSAGE). It usually comes from TRANS_CHECK_MAX_TIME_TOPIC.
+/// RESUME_CHECK_HALF_MESSAGE: appends a copy of a half message to the half queue, as if the message
+/// had never been checked. `record` usually comes from TRANS_CHECK_MAX_TIME_TOPIC, to which the
+/// broker moves the half messages that it has given up checking.
 pub(crate) fn resume(
     broker: &BrokerState,
     record: MessageRecordView<'_>,
@@ -283,22 +307,26 @@ pub(crate) fn resume(
         .filter(|half| !half.producer_group.is_empty())
         .ok_or_else(|| resume_failed("it is no half message"))?;
 
-    // A message that was given up has an offset in another topic. In the half queue, it is known by
-    // the offset of its original, if it records one.
+    // If the broker has given the message up, `queue_offset` is an offset in
+    // TRANS_CHECK_MAX_TIME_TOPIC. The table of half messages needs an offset in the half queue, so
+    // use the offset of the original half message. That offset is known only if the record has the
+    // property TRAN_PREPARED_QUEUE_OFFSET.
     let is_in_half_queue = record.topic == TRANS_HALF_TOPIC.as_bytes();
     if !is_in_half_queue {
         half.offset.queue_offset = half.offset.original_queue_offset;
     }
 
-    // Finish the old half message first, if its offset is known. Otherwise the producer could
-    // commit both it and the new copy.
+    // Mark the old half message as finished first, if its offset is known. Otherwise the producer
+    // could commit both the old message and the new copy.
     let has_known_offset = is_in_half_queue
         || record
             .property(property::TRAN_PREPARED_QUEUE_OFFSET)
             .is_some();
     let undo = if has_known_offset {
         let table = &broker.half_messages;
-        let half_queue_end = || broker.store.max_offset(TRANS_HALF_TOPIC, 0);
+        let half_queue_id = 0;
+        let half_queue_end = || broker.store.max_offset(TRANS_HALF_TOPIC, half_queue_id);
+        // The table knows only recent decisions. For an older message, consult the op queue.
         let outcome = match table.finish(half.offset, half_queue_end()) {
             FinishHalfMessageOutcome::TooOld => match logged_state(broker, half.offset)? {
                 HalfMessageState::Finished => FinishHalfMessageOutcome::AlreadyFinished,
@@ -324,15 +352,17 @@ pub(crate) fn resume(
         None
     };
 
-    // Append the copy, with op messages if an old half message was finished above. If the append
-    // fails, reopen the old half message.
+    // Append the copy. If the old half message was finished above, also append the op messages that
+    // record this. If the append fails, reopen the old half message.
     let append_copy = || {
         let half_topic = system_topic(broker, TRANS_HALF_TOPIC)?;
         let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
         let properties = lossy(half.resumed_properties());
         let mut messages = vec![copy_of(&record, &half_topic, &properties)];
-        let ops = OpMessages::new(&half, HalfMessageState::Finished, 0);
-        if undo.is_some() {
+        let check_times = 0;
+        let ops = OpMessages::new(&half, HalfMessageState::Finished, check_times);
+        let has_finished_old_message = undo.is_some();
+        if has_finished_old_message {
             ops.push(&mut messages, broker, &op_topic);
         }
         append_inner(broker, &messages)

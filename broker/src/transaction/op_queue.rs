@@ -37,13 +37,13 @@ pub(super) fn positions<'a>(
     })
 }
 
-/// The offset of the first op message that can refer to this half message or a later one. An op
-/// message always comes after its half message in the log.
+/// Returns the offset of the first op message that can refer to the half message at `half_offset`
+/// or to a later half message. An op message always comes after its half message in the log.
 ///
 /// A failed read can only make the result lower, which is safe: the caller then reads more op
 /// messages than necessary.
 pub(super) fn first_op_after(store: &MessageStore, half_offset: i64) -> i64 {
-    let position_at = |topic, offset| {
+    let log_position_at = |topic, offset| {
         let units = store.query_consume_queue(topic, 0, offset, 1).ok()?;
         units.first().map(|(position, ..)| *position)
     };
@@ -56,7 +56,7 @@ pub(super) fn first_op_after(store: &MessageStore, half_offset: i64) -> i64 {
 
     // If the half message is unreadable or deleted, its position is unknown, so any op message may
     // refer to it.
-    let Some(half_position) = position_at(TRANS_HALF_TOPIC, half_offset) else {
+    let Some(half_position) = log_position_at(TRANS_HALF_TOPIC, half_offset) else {
         return low;
     };
     if half_offset < store.min_offset(TRANS_HALF_TOPIC, 0) {
@@ -66,7 +66,8 @@ pub(super) fn first_op_after(store: &MessageStore, half_offset: i64) -> i64 {
     // Binary search for the first op message that comes after the half message in the log.
     while low < high {
         let middle = low.midpoint(high);
-        if position_at(TRANS_OP_HALF_TOPIC, middle).is_some_and(|position| position < half_position)
+        if log_position_at(TRANS_OP_HALF_TOPIC, middle)
+            .is_some_and(|position| position < half_position)
         {
             low = middle + 1;
         } else {
@@ -76,8 +77,9 @@ pub(super) fn first_op_after(store: &MessageStore, half_offset: i64) -> i64 {
     low
 }
 
-/// The state of a half message according to the op queue. The search begins after the message and
-/// ends at its decision, so only an undecided transaction is searched to the end of the queue.
+/// Returns the state of a half message according to the op queue. The search begins with the first
+/// op message after `half`, and ends when it finds a commit or rollback (a *decision*). So the
+/// search reaches the end of the op queue only for an undecided transaction.
 ///
 /// # Errors
 ///
@@ -95,15 +97,15 @@ pub(super) fn logged_state(
     };
 
     let mut last_state = HalfMessageState::Open;
-    let ops = positions(
+    let op_positions = positions(
         store,
         TRANS_OP_HALF_TOPIC,
         first_op_after(store, half.queue_offset),
     );
-    for entry in ops {
-        let position = entry.map_err(|_| unreadable())?;
-        // Stop at the unconfirmed part of the log, whose decisions are in the table of half
-        // messages.
+    for op_position in op_positions {
+        let position = op_position.map_err(|_| unreadable())?;
+        // Stop at the unconfirmed part of the log. The in-memory table of half messages has the
+        // decisions in that part.
         if position >= store.confirm_offset() {
             break;
         }
@@ -111,14 +113,15 @@ pub(super) fn logged_state(
         let Some(bytes) = store.record_at_known(position).map_err(|_| unreadable())? else {
             return Err(unreadable());
         };
-        // The table is unloaded when this broker stops being master. The log may then be truncated,
-        // so the record cannot be trusted.
+        // The table of half messages is unloaded when this broker stops being master. The log may
+        // then be truncated, so the record that was just read cannot be trusted.
         if !broker.half_messages.is_loaded() {
             return Err(unreadable());
         }
 
-        // A decision about the message or its original is final. After a move, keep searching,
-        // because a decision may still follow.
+        // `half` may be a copy of an original half message. `Finished` is final, whether it refers
+        // to `half` or to that original. The state `Moved` is not final, because a decision may
+        // still follow.
         let op = MessageRecordView::parse(&bytes).map_err(|_| unreadable())?;
         for (offset, state) in op_states(&op) {
             if state == HalfMessageState::Finished

@@ -167,28 +167,32 @@ impl TransactionCheckService {
         self.state.half_messages.signal().is_stopped()
     }
 
-    /// One step on a master: loads the table of half messages if necessary, checks the open
-    /// transactions if a round is due, frees the log file that retention waits for, and commits the
-    /// offsets.
+    /// Runs one step of the transaction check service on a master:
+    ///
+    /// 1. Loads the table of half messages, if necessary.
+    /// 2. Checks the open transactions, if a round of checks is due.
+    /// 3. Moves open half messages out of the log files that retention wants to delete.
+    /// 4. Commits the offsets of the half queue and the op queue.
     fn step(&self, worker: &mut CheckWorkerState) -> NextStep {
         let clock = &self.state.node.clock;
         let table = &self.state.half_messages;
         if !self.state.state_log.is_writer() {
-            // Wait until this master has recovered its slaves' progress and writes the state log: a
-            // slave may have handed the open transactions to another master.
+            // This master writes the state log only after it has recovered its slaves' progress.
+            // Wait for that, because a slave may have handed the open transactions to another
+            // master.
             return NextStep::Retry(RETRY_AFTER);
         }
 
         if !table.is_loaded() {
             worker.immune_half_messages.clear();
-            // The table is loaded from the queues, so first wait until everything that was received
-            // from the previous master is in them.
+            // The table is loaded from the half queue and the op queue. So first wait until these
+            // queues have all records that came from the previous master.
             let store = &self.state.store;
             let acks = &self.state.pending_send_acks;
-            let is_complete = self
+            let are_queues_complete = self
                 .state
                 .wait_written(store.appended_offset(), acks.epoch());
-            if !is_complete || !self.take_over_from_rocksdb() || !self.load_table() {
+            if !are_queues_complete || !self.take_over_from_rocksdb() || !self.load_table() {
                 return NextStep::Retry(RETRY_AFTER);
             }
         }
@@ -203,21 +207,22 @@ impl TransactionCheckService {
         }
 
         if let Some(position) = table.take_release_request()
-            && let Err(error) = self.release(position)
+            && let Err(error) = self.release_log_before(position)
         {
             tracing::warn!(%error, "the oldest file of the commit log stays for now: it has open half messages");
         }
-        self.advance();
+        self.advance_committed_offsets();
 
         let until_next_round = (worker.last_check_at + interval).saturating_sub(clock.monotonic());
         NextStep::After(until_next_round.min(ADVANCE_INTERVAL))
     }
 
-    /// Loads the table of half messages from the half queue and the op queue. Returns false if that
-    /// was interrupted, or a read has failed.
+    /// Loads the table of half messages from the half queue and the op queue. Returns false if
+    /// loading was interrupted or a read has failed.
     ///
-    /// A half message that an acting slave has sent to another master ("escaped") counts as
-    /// finished. A master also records that with op messages.
+    /// A half message has *escaped* if a slave, while acting as master, has sent it to the master
+    /// of another broker group. An escaped message counts as finished. If this broker is the
+    /// master, it also appends an op message that says so.
     fn load_table(&self) -> bool {
         let BrokerState {
             store,
@@ -245,33 +250,34 @@ impl TransactionCheckService {
         let half_end = store.max_offset(TRANS_HALF_TOPIC, 0);
         let mut loader = HalfMessageTableLoader::new(start_offsets, half_end);
 
-        // Start at the earliest op message that may refer to an unsettled or escaped half message.
-        // The committed op offset alone may be too far ahead: the two offsets are not committed
-        // together, and Apache's broker commits them by its own rule.
+        // Read from the earliest op message that may refer to an unsettled or escaped half message.
+        // The committed op offset may lie after that op message, because the half and op offsets
+        // are not committed together, and Apache's broker commits them by another rule.
         let escaped_starts = half_messages
             .escaped_offsets()
             .into_iter()
             .map(|range| range.start);
-        let first_op = first_op_after(store, escaped_starts.fold(start_offsets.half, i64::min));
+        let first_half = escaped_starts.fold(start_offsets.half, i64::min);
+        let first_op = first_op_after(store, first_half);
         if !self.load_ops(&mut loader, start_offsets.op.min(first_op)) {
             return false;
         }
 
-        let escaped: Vec<i64> = half_messages
+        let open_escaped_offsets: Vec<i64> = half_messages
             .escaped_offsets()
             .into_iter()
             .flat_map(|range| loader.finish_escaped(range))
             .collect();
 
-        // Append op messages for the escaped half messages that were still open. If there are any,
-        // load the table again instead of publishing it, because publishing would wake the
-        // decisions that wait for it.
+        // Append op messages for the escaped half messages that were still open.
         if !self.is_stopped() && self.state.state_log.is_writer() {
-            match self.log_escaped(&escaped) {
-                Ok(()) if escaped.is_empty() => half_messages.forget_escaped(),
+            match self.log_escaped(&open_escaped_offsets) {
+                Ok(()) if open_escaped_offsets.is_empty() => half_messages.forget_escaped(),
                 Ok(()) => {
-                    // The new op messages also finish the originals of copies, which `loader` does
-                    // not know yet.
+                    // If an escaped message is a copy, its new op message also finishes the
+                    // original, which `loader` does not know yet. So load the table again.
+                    // Publishing the outdated table would wake the commits and rollbacks that wait
+                    // for a table.
                     half_messages.forget_escaped();
                     let epoch = self.state.pending_send_acks.epoch();
                     return self.state.wait_written(store.appended_offset(), epoch)
@@ -351,18 +357,20 @@ impl TransactionCheckService {
         Ok(true)
     }
 
-    /// Copies the open half messages before this position to the end of the log, and advances the
-    /// committed offsets past them, so that retention can continue.
-    fn release(&self, position: u64) -> Result<(), PutError> {
+    /// Lets retention delete the log before `position`. Copies the open half messages in that part
+    /// to the end of the log, and advances the committed offsets past the originals.
+    fn release_log_before(&self, position: u64) -> Result<(), PutError> {
         let store = &self.state.store;
         let table = &self.state.half_messages;
-        let end = store.max_offset(TRANS_HALF_TOPIC, 0);
+        let half_queue_end = store.max_offset(TRANS_HALF_TOPIC, 0);
 
         let mut batch = MoveBatch::default();
         let mut next_offset = 0;
-        while let Some(offset) = table.open(next_offset, end, 1).pop() {
+
+        // Visit the open half messages one at a time, in order.
+        while let Some(offset) = table.open(next_offset, half_queue_end, 1).pop() {
             next_offset = offset + 1;
-            let Some(bytes) = self.read_open_half_message(offset, end) else {
+            let Some(bytes) = self.read_open_half_message(offset, half_queue_end) else {
                 continue;
             };
             let Some(half) = HalfMessage::parse(&bytes) else {
@@ -371,21 +379,22 @@ impl TransactionCheckService {
             if half.record.physical_offset.unsigned_abs() >= position || self.is_stopped() {
                 break;
             }
-            if !self.drop_if_deleted(&half, end)? {
+            if !self.drop_if_deleted(&half, half_queue_end)? {
                 self.add_move(&mut batch, bytes, HalfMessageMoveReason::Forward)?;
             }
         }
         self.execute_batch(&batch)?;
 
-        // Once the copies are on disk, the committed offsets may pass the old messages.
+        // Once the copies are on disk, the committed offsets may pass the originals. That takes
+        // several calls.
         if store.wait_flushed(store.appended_offset(), FLUSH_TIMEOUT) {
-            (0..ADVANCES_TO_PASS).for_each(|_| self.advance());
+            (0..ADVANCES_TO_PASS).for_each(|_| self.advance_committed_offsets());
         }
         if can_release(&self.state, &(0..position)) {
             store.delete_expired_now();
         }
 
-        // If the log is still not free, `can_release` has requested another release. Drop that
+        // If `can_release` has returned false, it has also requested another release. Drop that
         // request to avoid a busy loop; retention asks again in its next round.
         table.take_release_request();
         Ok(())
@@ -422,7 +431,7 @@ impl TransactionCheckService {
     }
 
     /// Commits new offsets of half queue and op queue, if there are any.
-    fn advance(&self) {
+    fn advance_committed_offsets(&self) {
         let store = &self.state.store;
         let ends = TransactionQueueEnds {
             op_queue: store.max_offset(TRANS_OP_HALF_TOPIC, 0),
@@ -440,11 +449,11 @@ impl TransactionCheckService {
     }
 
     /// Examines the half messages that are open at the start of the round. Each one is checked with
-    /// its producer, given up, copied forward, or left to wait. The round ends early at a message
-    /// that is too new, or whose producers are all busy.
+    /// a producer, given up, copied to the end of the log (*moved forward*), or left to wait. The
+    /// round ends early at a message that is too new, or whose producers are all busy.
     ///
-    /// `immunities` caches until when a message must not be checked, so that it need not be read
-    /// from the log in every round.
+    /// A message is *immune* while it must not be checked yet. `immunities` caches the end of that
+    /// time, so that the message need not be read from the log in every round.
     fn check_round(&self, immunities: &mut CheckImmunityByHalfOffset) -> Result<(), PutError> {
         let BrokerState { node, store, .. } = &*self.state;
         let config = node.config();
@@ -471,7 +480,7 @@ impl TransactionCheckService {
                     return Ok(());
                 }
 
-                // Skip a message that is known to be immune, unless it must be copied forward.
+                // Skip a message that is known to be immune, unless it must be moved forward.
                 if let Some(immunity) = immunities.get(&offset)
                     && params.now_ms < immunity.until_ms
                     && !self.must_move_forward(
@@ -494,20 +503,20 @@ impl TransactionCheckService {
                     continue;
                 }
 
-                // Every action except waiting copies the message. Producers are asked when the
-                // batch of copies is executed.
+                // Checking, giving up and moving forward all copy the message. The copies are
+                // collected in `batch`, and the producers are asked when `batch` is executed.
                 let phy_offset = u64::try_from(half.record.physical_offset).unwrap_or(0);
                 let reason = match half.examine(&params) {
                     TransactionCheckAction::EndRound => break 'round,
                     TransactionCheckAction::GiveUp => HalfMessageMoveReason::GiveUp,
-                    TransactionCheckAction::Check(times) => {
+                    TransactionCheckAction::Check(check_number) => {
                         if matches!(
-                            self.choose_producer(&half, times),
+                            self.choose_producer(&half, check_number),
                             ProducerAvailability::Busy
                         ) {
                             break 'round;
                         }
-                        HalfMessageMoveReason::Check(times)
+                        HalfMessageMoveReason::Check(check_number)
                     }
                     TransactionCheckAction::Wait(_)
                         if self.must_move_forward(offset, phy_offset, half_queue_end) =>
@@ -570,8 +579,9 @@ impl TransactionCheckService {
         self.carry_out_moves(&moves)
     }
 
-    /// Copies half messages that are already marked as moved, and asks their producers. If the
-    /// copies cannot be appended, the half messages are reopened.
+    /// Appends a copy of each half message in `moves`, and then sends the check requests. The
+    /// caller has already marked the half messages as moved. If the copies cannot be appended, the
+    /// half messages are marked as open again.
     fn carry_out_moves(
         &self,
         moves: &[(HalfMessage<'_>, HalfMessageMoveReason)],
@@ -596,8 +606,8 @@ impl TransactionCheckService {
             }
         };
 
-        // A producer's response refers to the copy, so the copy must be in its queue before the
-        // request is sent.
+        // A producer's response refers to the copy, so the copy must be in the half queue before
+        // the check request is sent.
         if !self.state.wait_written(appended.end_phy_offset, epoch) {
             return Err(PutError::Busy("the log was not written in time"));
         }
@@ -625,10 +635,11 @@ impl TransactionCheckService {
         Ok(())
     }
 
-    /// Sends a check request for each copy that was made for a check, and warns about each half
-    /// message that was given up. Then pauses, so that the producers can keep up.
+    /// Follows up on half messages that have just been moved, that is, copied. Sends a check
+    /// request for each `Check` move, and logs a warning for each `GiveUp` move. Then pauses, so
+    /// that the producers can keep up with the requests.
     ///
-    /// Record `i` of `appended` is the copy for `moves[i]`.
+    /// Record `i` of `appended` is the copy of the half message in `moves[i]`.
     fn ask_producers(
         &self,
         moves: &[(HalfMessage<'_>, HalfMessageMoveReason)],
@@ -637,7 +648,7 @@ impl TransactionCheckService {
         let mut request_count = 0;
         for (index, (half, reason)) in moves.iter().enumerate() {
             match reason {
-                HalfMessageMoveReason::Check(times) => {
+                HalfMessageMoveReason::Check(check_number) => {
                     let Some(copy) = appended.records.get(index) else {
                         continue;
                     };
@@ -647,8 +658,9 @@ impl TransactionCheckService {
                         store_timestamp: appended.store_timestamp,
                         store_host: self.state.node.store_host(),
                     };
-                    let properties = half.copied_properties(Some(*times));
-                    let is_sent = self.send_check_request(half, *times, &position, &properties);
+                    let properties = half.copied_properties(Some(*check_number));
+                    let is_sent =
+                        self.send_check_request(half, *check_number, &position, &properties);
                     request_count += u32::from(is_sent);
                 }
                 HalfMessageMoveReason::GiveUp => {
@@ -703,23 +715,25 @@ impl TransactionCheckService {
         self.send_check_request(half, check_times, &position, record.properties);
     }
 
-    /// Sends CHECK_TRANSACTION_STATE (39) to one producer of the group. `times` is the number of
-    /// checks, including this one. `position` and `properties` describe the record to which the
-    /// producer's response will refer, which is usually a new copy of `half`.
+    /// Sends CHECK_TRANSACTION_STATE (39) for `half` to one producer of its producer group.
+    /// `check_number` counts the checks of `half`, including this one.
     ///
-    /// Returns false if no producer was asked. The attempt still adds to the number of checks, as
-    /// in upstream.
+    /// The producer's response will refer to a record in the half queue, usually a new copy of
+    /// `half`. `position` and `properties` describe that record.
+    ///
+    /// Returns false if no producer was asked. As in upstream, such an attempt still counts as a
+    /// check.
     fn send_check_request(
         &self,
         half: &HalfMessage<'_>,
-        times: i32,
+        check_number: i32,
         position: &HalfMessagePosition,
         properties: &[u8],
     ) -> bool {
         if self.state.half_messages.is_finished(half.offset) {
             return false;
         }
-        let ProducerAvailability::Ready(producer) = self.choose_producer(half, times) else {
+        let ProducerAvailability::Ready(producer) = self.choose_producer(half, check_number) else {
             tracing::debug!(
                 group = half.producer_group,
                 "no producer is there to be asked for an open transaction"
@@ -727,21 +741,21 @@ impl TransactionCheckService {
             return false;
         };
 
-        let half_message = &half.record;
+        let half_record = &half.record;
         // Send the message under its real topic, as the producer sent it.
         let record = MessageRecord {
             queue_id: half.queue_id,
-            flag: half_message.flag,
+            flag: half_record.flag,
             queue_offset: position.queue_offset,
             physical_offset: position.phy_offset,
-            sys_flag: half_message.sys_flag,
-            born_timestamp: half_message.born_timestamp,
-            born_host: half_message.born_host,
+            sys_flag: half_record.sys_flag,
+            born_timestamp: half_record.born_timestamp,
+            born_host: half_record.born_host,
             store_timestamp: position.store_timestamp,
             store_host: position.store_host,
-            reconsume_times: half_message.reconsume_times,
+            reconsume_times: half_record.reconsume_times,
             prepared_transaction_offset: 0,
-            body: half_message.body,
+            body: half_record.body,
             topic: half.real_topic.as_bytes(),
             properties,
         };
@@ -758,7 +772,7 @@ impl TransactionCheckService {
 
         // Remoting producers get the position of the half message in a header.
         let unique_key = half.unique_key().map(str::to_owned);
-        let id = MessageId {
+        let offset_msg_id = MessageId {
             host: position.store_host,
             phy_offset: position.phy_offset,
         };
@@ -768,7 +782,7 @@ impl TransactionCheckService {
             commit_log_offset: position.phy_offset,
             msg_id: unique_key.clone(),
             transaction_id: unique_key,
-            offset_msg_id: Some(id.to_string()),
+            offset_msg_id: Some(offset_msg_id.to_string()),
             bname: Some(self.state.node.name().to_owned()),
         };
         connection.oneway(
@@ -778,37 +792,43 @@ impl TransactionCheckService {
         )
     }
 
-    /// Chooses the producer to ask in check number `times`, or says why none can be asked.
+    /// Chooses the producer to ask in check number `check_number` of `half`, or says why no
+    /// producer can be asked.
     ///
-    /// Each check begins with the next producer of the group, because some may not be able to
-    /// answer, for example a producer of normal messages with the same group name.
-    fn choose_producer(&self, half: &HalfMessage<'_>, times: i32) -> ProducerAvailability {
+    /// Successive checks rotate through the producers of the group, because some producers may be
+    /// unable to answer. An example is a producer of normal messages that uses the same group name.
+    fn choose_producer(&self, half: &HalfMessage<'_>, check_number: i32) -> ProducerAvailability {
         let clients = &self.state.clients;
-        let rotation = half.offset.original_queue_offset.wrapping_add(times.into());
-        let turn = usize::try_from(rotation).unwrap_or(0);
+        let rotation = half
+            .offset
+            .original_queue_offset
+            .wrapping_add(check_number.into());
+        let start_index = usize::try_from(rotation).unwrap_or(0);
 
         // Only authorized producers are asked: anybody can join a producer group, and the check
         // request contains the message.
         let authorizer = Authorizer::of(&self.state);
-        let members = clients
-            .producers
-            .connections_from(half.producer_group, turn, |member| {
-                let producer = Principal::of_client(authorizer.as_ref(), member);
-                producer.may(
-                    request_code::END_TRANSACTION,
-                    publish_resource(half.real_topic),
-                )
-            });
+        let connection_ids =
+            clients
+                .producers
+                .connections_from(half.producer_group, start_index, |member| {
+                    let producer = Principal::of_client(authorizer.as_ref(), member);
+                    producer.may(
+                        request_code::END_TRANSACTION,
+                        publish_resource(half.real_topic),
+                    )
+                });
 
-        // Take the first member that has a gRPC session, or an open connection without a backlog.
+        // Take the first producer that has a gRPC session, or an open connection with few unsent
+        // bytes.
         let mut availability = ProducerAvailability::Absent;
-        for id in members {
-            if let Some(session) = clients.connections.session(id) {
+        for connection_id in connection_ids {
+            if let Some(session) = clients.connections.session(connection_id) {
                 return ProducerAvailability::Ready(ProducerChannel::Grpc(session));
             }
             match clients
                 .connections
-                .get(id)
+                .get(connection_id)
                 .filter(|connection| connection.is_open())
             {
                 Some(connection) if connection.unsent_bytes() < MAX_UNSENT_BYTES => {

@@ -16,24 +16,25 @@ use store::{
 
 const PROPERTIES: &[u8] = b"UNIQ_KEY\x017F0000010000365700000000002F0D63\x02WAIT\x01true\x02TAGS\x01TagA\x02KEYS\x01key-17\x02";
 
-/// Appends `messages` messages in total, from `threads` threads that each have their own queue.
-/// Returns the elapsed seconds, and how often an append was rejected as busy.
-fn run(
+/// Appends `message_count` messages in total, from `thread_count` threads that each have their own
+/// queue. Returns the elapsed seconds, and how often an append was rejected because the store was
+/// busy.
+fn append_messages(
     store: &MessageStore,
-    threads: usize,
+    thread_count: usize,
     batch_size: usize,
     body: &[u8],
-    messages: usize,
+    message_count: usize,
 ) -> (f64, u64) {
     let host: SocketAddr = ([127, 0, 0, 1], 10911).into();
     let started_at = Instant::now();
     let busy_count = std::sync::atomic::AtomicU64::new(0);
 
     std::thread::scope(|scope| {
-        for thread in 0..threads {
+        for thread_index in 0..thread_count {
             let busy_count = &busy_count;
             scope.spawn(move || {
-                let Ok(queue) = store.queue("bench", thread as i32) else {
+                let Ok(queue) = store.queue("bench", thread_index as i32) else {
                     return;
                 };
                 let message = PutMessage {
@@ -53,8 +54,10 @@ fn run(
                 };
 
                 let batch = vec![message; batch_size];
-                for _ in 0..messages / threads / batch.len() {
-                    // A busy store accepts appends again once `drive` has written its backlog.
+                let batches_per_thread = message_count / thread_count / batch.len();
+                for _ in 0..batches_per_thread {
+                    // The store is busy if too many appended records are not written yet. `drive`
+                    // writes them, so call it before retrying.
                     while let Err(error) = store.append(&batch) {
                         assert!(matches!(error, PutError::Busy(_)), "{error}");
                         busy_count.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
@@ -70,9 +73,9 @@ fn run(
     (started_at.elapsed().as_secs_f64(), busy_count.into_inner())
 }
 
-/// Reads the newest 10,000 messages of queue 0, as far as that is possible without blocking.
-/// Returns how many were read, and the elapsed seconds.
-fn read(store: &MessageStore) -> (usize, f64) {
+/// Reads the newest 10,000 messages of queue 0, but stops early if a read would block. Returns the
+/// number of messages read, and the elapsed seconds.
+fn read_newest_messages(store: &MessageStore) -> (usize, f64) {
     let started_at = Instant::now();
     let mut read_count = 0;
     let mut out = BytesMut::with_capacity(1 << 20);
@@ -103,12 +106,15 @@ fn read(store: &MessageStore) -> (usize, f64) {
     (read_count, started_at.elapsed().as_secs_f64())
 }
 
-/// Runs each combination of flush type, thread count and batch size on a new store. An optional
-/// third argument, such as `SyncFlush-2-8`, selects a single combination.
+/// Benchmarks each combination of flush type, thread count and batch size on a new store.
+///
+/// The optional arguments are the body size in bytes, the number of messages, and a single
+/// combination to run. For example, `SyncFlush-2-8` selects synchronous flushes, 2 threads and
+/// batches of 8.
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut args = std::env::args().skip(1);
     let body = vec![b'x'; args.next().map_or(Ok(1024), |a| a.parse())?];
-    let messages: usize = args.next().map_or(Ok(1_000_000), |a| a.parse())?;
+    let message_count: usize = args.next().map_or(Ok(1_000_000), |a| a.parse())?;
     let selected_case: Option<String> = args.next();
 
     for flush in [FlushDiskType::AsyncFlush, FlushDiskType::SyncFlush] {
@@ -126,12 +132,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             config.flush = flush;
             let store: Arc<MessageStore> = MessageStore::open(config, Arc::new(SystemClock))?;
 
-            let (seconds, busy_count) = run(&store, threads, batch_size, &body, messages);
-            let (read_count, read_seconds) = read(&store);
+            let (append_seconds, busy_count) =
+                append_messages(&store, threads, batch_size, &body, message_count);
+            let (read_count, read_seconds) = read_newest_messages(&store);
             println!(
                 "{flush:?} {threads} threads, batches of {batch_size}: {:.0} messages/s, {:.2} µs each, {busy_count} busy; hot reads {:.2} µs a message",
-                messages as f64 / seconds,
-                seconds / messages as f64 * 1e6,
+                message_count as f64 / append_seconds,
+                append_seconds / message_count as f64 * 1e6,
                 read_seconds / read_count.max(1) as f64 * 1e6
             );
 

@@ -76,15 +76,15 @@ fn prepare(kind: AllocationStrategy, dir: &Path, len: u64) -> io::Result<(PathBu
 }
 
 /// Prints one row for each strategy and round: the time to prepare a file, and the latency of
-/// synced appends to it. The arguments are the directory, the file size in MiB and the number of
-/// appends.
+/// synced appends to that file. The command-line arguments are the directory, the file size in MiB
+/// and the number of appends.
 fn main() -> io::Result<()> {
     let mut args = std::env::args().skip(1);
     let dir = PathBuf::from(args.next().unwrap_or_else(|| ".".to_owned())).join("recycle-example");
-    let mut next_number =
+    let mut next_number_or =
         |default: u64| args.next().and_then(|a| a.parse().ok()).unwrap_or(default);
-    let len = next_number(64) << 20;
-    let appends = next_number(1_000);
+    let file_bytes = next_number_or(64) << 20;
+    let append_count = next_number_or(1_000);
     fs::create_dir_all(&dir)?;
 
     println!(
@@ -93,19 +93,19 @@ fn main() -> io::Result<()> {
     );
 
     for _ in 0..ROUNDS {
-        for kind in [
+        for strategy in [
             AllocationStrategy::Sparse,
             AllocationStrategy::Reserved,
             AllocationStrategy::Zeroed,
             AllocationStrategy::Recycled,
         ] {
-            let (path, prepare_time) = prepare(kind, &dir, len)?;
+            let (path, prepare_time) = prepare(strategy, &dir, file_bytes)?;
             let file = open(&path)?;
 
             let mut latencies = Vec::new();
-            for n in 0..appends {
+            for append_index in 0..append_count {
                 let started_at = Instant::now();
-                file.write_all_at(&[1; APPEND], n * APPEND as u64)?;
+                file.write_all_at(&[1; APPEND], append_index * APPEND as u64)?;
                 file.sync_data()?;
                 latencies.push(started_at.elapsed());
             }
@@ -115,7 +115,7 @@ fn main() -> io::Result<()> {
                 |percent: usize| latencies[(latencies.len() - 1) * percent / 100].as_micros();
             println!(
                 "{:10} {:>12.1} {:>12} {:>12}",
-                format!("{kind:?}"),
+                format!("{strategy:?}"),
                 prepare_time.as_secs_f64() * 1e3,
                 percentile_us(50),
                 percentile_us(99)

@@ -7,21 +7,26 @@ use std::time::Instant;
 
 use store::{MessageStore, PutError, PutMessage, StoreConfig, SystemClock, TagsCode};
 
-/// Creates a store in `dir` and appends `messages` messages to `queues` queues in turn, with eight
-/// queues per topic. Then exits the process without a shutdown, as if it were killed.
-fn fill(dir: &str, queues: usize, messages: usize) -> Result<(), Box<dyn std::error::Error>> {
+/// Creates a store in `dir`, and appends `message_count` messages round-robin to `queue_count`
+/// queues. Each topic has eight queues. Then exits the process without a shutdown, as if it were
+/// killed.
+fn fill(
+    dir: &str,
+    queue_count: usize,
+    message_count: usize,
+) -> Result<(), Box<dyn std::error::Error>> {
     let store = MessageStore::open(StoreConfig::new(dir), Arc::new(SystemClock))?;
     let host: SocketAddr = ([127, 0, 0, 1], 10911).into();
-    let handles = (0..queues)
+    let queues = (0..queue_count)
         .map(|i| store.queue(&format!("t{}", i / 8), (i % 8) as i32))
         .collect::<Result<Vec<_>, _>>()?;
 
     let started_at = Instant::now();
-    for i in 0..messages {
+    for i in 0..message_count {
         let key = format!("7F0000010000365700000000{i:08X}");
         let properties = format!("UNIQ_KEY\u{1}{key}\u{2}");
         let message = PutMessage {
-            queue: &handles[i % queues],
+            queue: &queues[i % queue_count],
             flag: 0,
             sys_flag: 0,
             born_timestamp: 0,
@@ -36,12 +41,15 @@ fn fill(dir: &str, queues: usize, messages: usize) -> Result<(), Box<dyn std::er
             keys: "",
         };
 
-        // A busy store accepts appends again once `drive` has written its backlog.
+        // `drive` writes the appended messages to the log. A store that is busy accepts appends
+        // again after that.
         while let Err(error) = store.append(&[message]) {
             assert!(matches!(error, PutError::Busy(_)), "{error}");
             store.drive();
             std::thread::yield_now();
         }
+
+        // Write the log in batches of 16 messages.
         if i % 16 == 0 {
             store.drive();
         }
@@ -49,19 +57,21 @@ fn fill(dir: &str, queues: usize, messages: usize) -> Result<(), Box<dyn std::er
     store.drive();
 
     println!(
-        "{messages} messages in {queues} queues: {:.2} s",
+        "{message_count} messages in {queue_count} queues: {:.2} s",
         started_at.elapsed().as_secs_f64()
     );
     std::process::exit(0)
 }
 
+/// Measures how long a store takes to open after a kill. Run `fill` first to create the store, and
+/// then `open` to time its recovery.
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let args: Vec<String> = std::env::args().collect();
     match &args[1..] {
-        [fill_word, dir, queues, messages] if fill_word == "fill" => {
+        [command, dir, queues, messages] if command == "fill" => {
             fill(dir, queues.parse()?, messages.parse()?)
         }
-        [open_word, dir] if open_word == "open" => {
+        [command, dir] if command == "open" => {
             let open_started_at = Instant::now();
             let store = MessageStore::open(StoreConfig::new(dir), Arc::new(SystemClock))?;
             let open_time = open_started_at.elapsed();

@@ -122,9 +122,9 @@ pub struct StoreConfig {
 impl StoreConfig {
     /// The default settings for a store in `root` (`storePathRootDir`).
     pub fn new(root: impl Into<PathBuf>) -> Self {
-        const S: i64 = 1_000;
-        const M: i64 = 60 * S;
-        const H: i64 = 60 * M;
+        const SECOND_MS: i64 = 1_000;
+        const MINUTE_MS: i64 = 60 * SECOND_MS;
+        const HOUR_MS: i64 = 60 * MINUTE_MS;
 
         Self {
             root: root.into(),
@@ -145,7 +145,7 @@ impl StoreConfig {
             max_index_num: 20_000_000,
             message_index_enable: true,
             file_reserved_hours: 72,
-            delete_when: vec![4],
+            delete_when: vec![4], // 4 a.m.
             disk_max_used_space_ratio: 75,
             disk_space_clean_forcibly_ratio: 85,
             disk_space_warning_level_ratio: 90,
@@ -163,24 +163,24 @@ impl StoreConfig {
             enable_lmq: false,
             max_light_queues: usize::MAX,
             delay_levels_ms: vec![
-                S,
-                5 * S,
-                10 * S,
-                30 * S,
-                M,
-                2 * M,
-                3 * M,
-                4 * M,
-                5 * M,
-                6 * M,
-                7 * M,
-                8 * M,
-                9 * M,
-                10 * M,
-                20 * M,
-                30 * M,
-                H,
-                2 * H,
+                SECOND_MS,
+                5 * SECOND_MS,
+                10 * SECOND_MS,
+                30 * SECOND_MS,
+                MINUTE_MS,
+                2 * MINUTE_MS,
+                3 * MINUTE_MS,
+                4 * MINUTE_MS,
+                5 * MINUTE_MS,
+                6 * MINUTE_MS,
+                7 * MINUTE_MS,
+                8 * MINUTE_MS,
+                9 * MINUTE_MS,
+                10 * MINUTE_MS,
+                20 * MINUTE_MS,
+                30 * MINUTE_MS,
+                HOUR_MS,
+                2 * HOUR_MS,
             ],
             spawns_background_threads: true,
             requires_deletion_guard: false,

@@ -105,9 +105,10 @@ pub(crate) struct ConsumeQueueStore {
 }
 
 impl ConsumeQueueStore {
-    /// Lists the queues in `root`, which has a directory `<topic>/<queue id>` for each of them.
-    /// Their units are read later, on first use. Existing files determine the file size, even if
-    /// `configured_file_size` differs.
+    /// Opens the consume queues in `root`, which has a directory `<topic>/<queue id>` for each
+    /// queue. The queues are only listed here; the units of a queue are read on its first use.
+    ///
+    /// If queue files exist, their size takes precedence over `configured_file_size`.
     pub(crate) fn open(
         root: PathBuf,
         configured_file_size: u64,
@@ -115,20 +116,24 @@ impl ConsumeQueueStore {
         log: Arc<CommitLogSegments>,
         descriptor_limit: usize,
         delay_levels_ms: Vec<i64>,
-        light: LightQueueIndex,
+        light_queue_index: LightQueueIndex,
     ) -> Result<Self, StoreError> {
+        /// The cache of open files holds at least this many, however low `descriptor_limit` is.
+        const MIN_OPEN_FILES: usize = 16;
+
         fs::create_dir_all(&root).map_err(|e| StoreError::io("create", &root, e))?;
         let mut file_size = configured_file_size.div_ceil(UNIT as u64) * UNIT as u64;
         let mut topics = ConsumeQueueTable::new();
 
-        // While listing, sample the lengths of the first files. A truncated file is shorter than
-        // the others, so the longest sample is the size that the files were created with.
+        // While listing the queues, sample the lengths of the first few files. A truncated file is
+        // shorter than the others, so the longest sample is the size that the files were created
+        // with.
         let mut sampled_count = 0;
-        let mut longest = 0;
+        let mut longest_file_len = 0;
         for (topic, topic_dir) in list_subdirectories(&root)? {
             let mut queues = BTreeMap::new();
-            for (queue, dir) in list_subdirectories(&topic_dir)? {
-                let Ok(queue_id) = queue.parse::<i32>() else {
+            for (dir_name, dir) in list_subdirectories(&topic_dir)? {
+                let Ok(queue_id) = dir_name.parse::<i32>() else {
                     continue;
                 };
 
@@ -143,7 +148,7 @@ impl ConsumeQueueStore {
                         let is_plausible_size =
                             length > 0 && length % UNIT as u64 == 0 && base % length == 0;
                         if is_plausible_size {
-                            longest = longest.max(length);
+                            longest_file_len = longest_file_len.max(length);
                         }
                     }
                 }
@@ -156,13 +161,13 @@ impl ConsumeQueueStore {
             topics.insert(topic.into(), queues);
         }
 
-        if longest > 0 && longest != file_size {
+        if longest_file_len > 0 && longest_file_len != file_size {
             tracing::warn!(
-                longest,
+                longest = longest_file_len,
                 file_size,
                 "consume queues keep the file size they were created with"
             );
-            file_size = longest;
+            file_size = longest_file_len;
         }
 
         Ok(Self {
@@ -170,13 +175,13 @@ impl ConsumeQueueStore {
             file_size,
             disk,
             log,
-            light_queue_index: light,
+            light_queue_index,
             unwritten_light_units: AtomicUsize::new(0),
             queues_by_topic: RwLock::new(topics),
             next_queue_instance_id: AtomicU64::new(0),
             descriptor_shortages: AtomicU64::new(0),
             open_files: Mutex::new(OpenFileCache {
-                max_open_files: descriptor_limit.max(16),
+                max_open_files: descriptor_limit.max(MIN_OPEN_FILES),
                 files_by_queue_and_position: HashMap::new(),
                 lru_counter: 0,
             }),
@@ -361,8 +366,9 @@ impl ConsumeQueueStore {
             )));
         }
 
-        // Another thread may have created the queue meanwhile. In that case, use its slot.
-        let slot = {
+        // Insert the new queue into the table. If another thread has inserted it meanwhile, use
+        // that entry instead.
+        let lazy_queue = {
             let mut topics = self.queues_by_topic.write();
             let queues = match topics.get_mut(topic) {
                 Some(queues) => queues,
@@ -377,7 +383,7 @@ impl ConsumeQueueStore {
                 })
                 .clone()
         };
-        self.load(&slot, topic, queue_id)
+        self.load(&lazy_queue, topic, queue_id)
     }
 
     fn new_queue(&self, topic: &str, queue_id: i32) -> ConsumeQueue {
@@ -420,12 +426,13 @@ impl ConsumeQueueStore {
         }
     }
 
-    /// Adds a record's unit to a queue with files, in memory, and marks the queue for the
-    /// background writer. Does nothing if the queue is deleted.
+    /// Adds a record's unit at `offset` to a queue that is stored in files, as opposed to a light
+    /// queue. The unit is only added in memory, and the queue is marked so that the background
+    /// writer writes it later. Does nothing if the queue is deleted.
     ///
-    /// Normally `offset` is the queue's next offset. In recovery and replication it can also be
-    /// lower, if a record is replayed or its topic was created again, or higher, if records are
-    /// missing.
+    /// Normally `offset` is the queue's next offset. In recovery and replication it can differ. It
+    /// is lower if a record is replayed, or if its topic was deleted and created again. It is
+    /// higher if records are missing.
     pub(crate) fn push(
         &self,
         queue: &Arc<ConsumeQueue>,
@@ -441,8 +448,9 @@ impl ConsumeQueueStore {
         if offset < max_offset {
             drop(inner);
 
-            // The queue has this offset already. If its unit points to this record or a later one,
-            // the record is being replayed and there is nothing to do.
+            // The queue already has a unit at this offset. If that unit is valid and points to the
+            // same record as `unit`, or to a later one, the record is being replayed and there is
+            // nothing to do.
             match retry_on_shortage(|| self.unit(queue, offset))? {
                 Some(existing)
                     if existing.phy_offset >= unit.phy_offset
@@ -468,8 +476,8 @@ impl ConsumeQueueStore {
 
         self.unwritten_units.fetch_add(1, Ordering::Relaxed);
 
-        // Only the push that sets the flag adds the queue to the dirty list. The load avoids the
-        // more expensive swap if the flag is set already.
+        // Only the push that sets `has_unwritten_units` adds the queue to `dirty_queues`. The load
+        // avoids the more expensive swap if the flag is set already.
         if !queue.has_unwritten_units.load(Ordering::Relaxed)
             && !queue.has_unwritten_units.swap(true, Ordering::AcqRel)
         {
@@ -478,21 +486,22 @@ impl ConsumeQueueStore {
         Ok(())
     }
 
-    /// Prepares a queue that ends at `max` for a unit with the higher `offset`. A small gap is
-    /// filled with fillers. After a large gap, or if the queue has no units, the queue restarts at
-    /// `offset`.
+    /// Prepares a queue that ends at `end_offset` for a unit at the higher `offset`. A small gap
+    /// between the two offsets is padded with filler units. If the gap is large, or if the queue
+    /// has no units, the queue restarts at `offset` instead.
     #[inline]
     fn bridge_gap(
         &self,
         queue: &ConsumeQueue,
         inner: &mut ConsumeQueueInner,
-        max: i64,
+        end_offset: i64,
         offset: i64,
     ) {
         let units_per_file = (self.file_size / UNIT as u64) as i64;
 
-        // Many fillers are only worthwhile if they keep earlier units readable.
-        let has_readable_units = queue.min_offset.load(Ordering::Relaxed) < max;
+        // Padding keeps the units before the gap readable. If there are no such units, padding is
+        // worthwhile only up to the size of one file.
+        let has_readable_units = queue.min_offset.load(Ordering::Relaxed) < end_offset;
         let max_gap = if has_readable_units {
             MAX_FILLER_GAP
         } else {
@@ -501,14 +510,14 @@ impl ConsumeQueueStore {
         let has_no_units =
             inner.file_start_positions.is_empty() && inner.cached_tail_units.is_empty();
 
-        if has_no_units || offset - max > max_gap {
-            if max > 0 {
-                tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, max, offset, "the queue continues after a gap");
+        if has_no_units || offset - end_offset > max_gap {
+            if end_offset > 0 {
+                tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, max = end_offset, offset, "the queue continues after a gap");
             }
 
             // Restart at `offset`. The units that were not written yet are dropped.
             self.unwritten_units.fetch_sub(
-                (max - inner.written_until_queue_offset).max(0) as usize,
+                (end_offset - inner.written_until_queue_offset).max(0) as usize,
                 Ordering::Relaxed,
             );
             inner.cached_tail_units.clear();
@@ -518,15 +527,15 @@ impl ConsumeQueueStore {
             return;
         }
 
-        for _ in max..offset {
+        for _ in end_offset..offset {
             inner.cached_tail_units.push_back(CqUnit::FILLER);
         }
         // If all units before the gap have expired, the minimum moves past the gap.
-        if queue.min_offset.load(Ordering::Relaxed) >= max {
+        if queue.min_offset.load(Ordering::Relaxed) >= end_offset {
             queue.min_offset.store(offset, Ordering::Release);
         }
         self.unwritten_units
-            .fetch_add((offset - max) as usize, Ordering::Relaxed);
+            .fetch_add((offset - end_offset) as usize, Ordering::Relaxed);
     }
 
     /// Makes local appends continue at the queue's maximum offset. Call it after adding units whose
@@ -576,8 +585,9 @@ impl ConsumeQueueStore {
         }
     }
 
-    /// Appends up to `count` units from `offset` on to `out`, either from memory or from one file.
-    /// Appends nothing if the queue does not have that offset or the file is missing.
+    /// Reads up to `count` units, starting at `offset`, and appends them to `out`. The units come
+    /// either from memory or from a single file. Appends nothing if the queue does not have
+    /// `offset`, or if the file is missing.
     pub(crate) fn units(
         &self,
         queue: &ConsumeQueue,
@@ -594,29 +604,34 @@ impl ConsumeQueueStore {
             return Ok(());
         }
 
-        // The unit is not in memory, so read its file. Stop at the end of the file, and at the
-        // start of the cached tail, whose units may not be written yet.
+        // The unit at `offset` is not in memory, so read its file. Stop at the end of that file.
+        // Also stop where the queue's cached tail begins, because the cached units may not be in
+        // the file yet.
         let position = offset as u64 * UNIT as u64;
-        let base = position - position % self.file_size;
+        let file_start = position - position % self.file_size;
         let tail_start = queue.inner.lock().cached_tail_start_offset;
         let count_before_tail = usize::try_from(tail_start - offset).unwrap_or(0);
-        let count = count
-            .min(count_before_tail)
-            .min(((base + self.file_size - position) / UNIT as u64) as usize);
+        let count_in_file = ((file_start + self.file_size - position) / UNIT as u64) as usize;
+        let count = count.min(count_before_tail).min(count_in_file);
 
-        let file = match self.file(queue, base, false) {
+        let creates_missing_file = false;
+        let file = match self.file(queue, file_start, creates_missing_file) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(e) => return Err(e),
         };
         let mut bytes = vec![0; count * UNIT];
-        let n = read_full_at(&file, &mut bytes, position - base)?;
-        out.extend(bytes[..n].chunks_exact(UNIT).filter_map(CqUnit::decode));
+        let read_len = read_full_at(&file, &mut bytes, position - file_start)?;
+        out.extend(
+            bytes[..read_len]
+                .chunks_exact(UNIT)
+                .filter_map(CqUnit::decode),
+        );
         Ok(())
     }
 
-    /// Sets the queue's minimum offset to the first unit whose record still exists in a log that
-    /// starts at `log_min`.
+    /// Sets the queue's minimum offset to the first unit whose record has not expired. A record has
+    /// expired if it lies before `log_min`, the position at which the log now starts.
     pub(crate) fn correct_min_offset(
         &self,
         queue: &ConsumeQueue,
@@ -633,15 +648,18 @@ impl ConsumeQueueStore {
 
         let read_error = |e| StoreError::io("read", &queue.dir, e);
 
-        // The units are in the order of the log, so a binary search finds the first unexpired one.
-        // A filler is judged by the next real unit.
-        let first_unexpired = partition(first_offset, max_offset, |offset| {
+        // A filler points to no record, so it counts as expired if the next real unit is expired,
+        // or if no real unit follows.
+        let is_expired = |offset| {
             self.first_real_unit_from(queue, offset)
-                .map(|record| record.is_none_or(|(_, unit)| (unit.phy_offset as u64) < log_min))
-        })
-        .map_err(read_error)?;
+                .map(|found| found.is_none_or(|(_, unit)| (unit.phy_offset as u64) < log_min))
+        };
 
-        // Skip fillers, which stand for no record.
+        // The units are in the order of the log, so a binary search finds the first unexpired one.
+        let first_unexpired =
+            partition(first_offset, max_offset, is_expired).map_err(read_error)?;
+
+        // That unit may be a filler. The minimum offset is that of the next real unit.
         let min_offset = self
             .first_real_unit_from(queue, first_unexpired)
             .map_err(read_error)?

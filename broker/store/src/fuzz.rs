@@ -31,12 +31,15 @@ const MAX_INDEX: u32 = 40;
 
 /// Parses `bytes` as one record, and checks that all functions that read records agree about it.
 pub fn record(bytes: &[u8]) {
+    // This must not panic, even if the bytes are not a record.
     let _ = record::store_timestamp(bytes);
-    let checked = StoredRecord::parse(bytes, true);
-    let unchecked = StoredRecord::parse(bytes, false);
-    let Some(record) = unchecked else {
+
+    let parse_with_crc = |bytes| StoredRecord::parse(bytes, true);
+    let parse_without_crc = |bytes| StoredRecord::parse(bytes, false);
+    let crc_checked_record = parse_with_crc(bytes);
+    let Some(record) = parse_without_crc(bytes) else {
         assert!(
-            checked.is_none(),
+            crc_checked_record.is_none(),
             "with the CRC check, no record is valid that is invalid without it"
         );
         return;
@@ -50,10 +53,11 @@ pub fn record(bytes: &[u8]) {
 
     // A record that lacks its last byte must be rejected.
     let record_bytes = &bytes[..record.size];
-    assert!(StoredRecord::parse(&record_bytes[..record.size - 1], false).is_none());
+    assert!(parse_without_crc(&record_bytes[..record.size - 1]).is_none());
+
     assert_eq!(
         record::is_valid(record_bytes, record.phy_offset),
-        checked.is_some(),
+        crc_checked_record.is_some(),
         "the short check and the whole one agree"
     );
     assert_eq!(
@@ -62,7 +66,10 @@ pub fn record(bytes: &[u8]) {
         "both functions read the same timestamp"
     );
 
-    let _ = (record.property("KEYS"), record.tags_code(&[1_000, 5_000]));
+    // Reading the properties must not panic.
+    let delay_levels_ms = [1_000, 5_000];
+    let _ = record.property("KEYS");
+    let _ = record.tags_code(&delay_levels_ms);
 }
 
 /// A record of queue 0 of the topic `t`.
@@ -111,9 +118,11 @@ fn small_log(dir: &Path) -> (Arc<CommitLogSegments>, Vec<CqUnit>) {
     (log, units)
 }
 
-/// Loads a queue from arbitrary files, on top of a small valid log. Then reads, extends and expires
-/// the queue. The first byte of the input is the `shape` for [`write_queue_files`], and the rest is
-/// the content of the files.
+/// Loads a consume queue from files with arbitrary content, in a store with a small valid log. Then
+/// reads, extends and expires the queue.
+///
+/// The first byte of the input is the `shape`, from which [`write_queue_files`] chooses the layout
+/// of the files. The rest of the input is their content.
 pub fn queue(bytes: &[u8]) {
     let Some((&shape, content)) = bytes.split_first() else {
         return;
@@ -125,15 +134,33 @@ pub fn queue(bytes: &[u8]) {
 
     let root = dir.path().join("consumequeue");
     let disk = Arc::new(RealDisk);
-    let light = LightQueueIndex::open(dir.path().join("light"), SEGMENT, disk.clone(), false);
-    let queues = light.and_then(|light| {
-        ConsumeQueueStore::open(root, QUEUE_FILE, disk, log.clone(), 16, vec![1_000], light)
+    let includes_all_lmq = false;
+    let descriptor_limit = 16;
+    let delay_levels_ms = vec![1_000];
+    let light_index = LightQueueIndex::open(
+        dir.path().join("light"),
+        SEGMENT,
+        disk.clone(),
+        includes_all_lmq,
+    );
+    let queues = light_index.and_then(|light_index| {
+        ConsumeQueueStore::open(
+            root,
+            QUEUE_FILE,
+            disk,
+            log.clone(),
+            descriptor_limit,
+            delay_levels_ms,
+            light_index,
+        )
     });
     let Ok(queues) = queues else { return };
 
-    // Loading the queue repairs it. That may fail, but must not panic.
-    let log_end = 20 * units[0].size as u64;
+    // The log has one record for each unit, and all records have the same size.
+    let log_end = units.len() as u64 * units[0].size as u64;
     queues.set_obsolete_from(log_end);
+
+    // `find` loads the queue and repairs it. That may fail, but must not panic.
     let Ok(Some(queue)) = queues.find("t", 0) else {
         return;
     };
@@ -143,10 +170,11 @@ pub fn queue(bytes: &[u8]) {
     assert!(0 <= min && min <= max, "{min}..{max}");
 
     // Read at offsets in and just outside the queue.
+    let max_units = 7;
     for offset in min - 2..(max + 2).min(min + 100) {
         let mut read_units = Vec::new();
-        let _ = queues.units(&queue, offset, 7, &mut read_units);
-        assert!(read_units.len() <= 7);
+        let _ = queues.units(&queue, offset, max_units, &mut read_units);
+        assert!(read_units.len() <= max_units);
     }
 
     let scanned_end = crate::commit_log::scan::scan(&log, 0, log_end, |_, _, _| Ok(()));
@@ -159,6 +187,8 @@ pub fn queue(bytes: &[u8]) {
     // The repaired queue must accept a new unit.
     let _ = queues.push(&queue, max, units[0]);
     assert_eq!(queue.max_offset(), max + 1);
+
+    // Writing and expiring may fail, but must not panic.
     let _ = queues.write_dirty(u64::MAX);
     let _ = queues.expire(SEGMENT);
 }
@@ -194,9 +224,19 @@ fn write_queue_files(
 }
 
 /// Opens an arbitrary index file, and checks that new entries can be found in it, before and after
-/// a restart. The first byte of the input selects how the last run ended, and its bit 0x80 makes
-/// the header plausible. The rest is the content of the file.
+/// a restart.
+///
+/// The first byte of the input is the `shape`. It selects how the previous process stopped, and
+/// whether the file gets a plausible header. The rest of the input is the content of the file.
 pub fn index(bytes: &[u8]) {
+    const HEADER_BYTES: usize = 40;
+    const SLOT_BYTES: usize = 4;
+    const ENTRY_BYTES: usize = 20;
+    const MAX_RESULTS: usize = 64;
+    const NEW_KEY_HASH: i32 = 3;
+    const NEW_TIMESTAMP: i64 = 5_000;
+    const NEW_ENTRY_COUNT: u64 = 50;
+
     let Some((&shape, content)) = bytes.split_first() else {
         return;
     };
@@ -204,13 +244,15 @@ pub fn index(bytes: &[u8]) {
     let dir = temp_dir();
 
     // The file must have the size of a header, all slots and all entries, or it is ignored.
-    let len = 40 + SLOTS as usize * 4 + MAX_INDEX as usize * 20;
+    let len = HEADER_BYTES + SLOTS as usize * SLOT_BYTES + MAX_INDEX as usize * ENTRY_BYTES;
     let mut content = content.to_vec();
     content.resize(len, 0);
-    if shape & 0x80 != 0 {
-        // Make the header plausible: positions 0 to 200 of the log, and an index count of 1 to 32.
+    let has_plausible_header = shape & 0x80 != 0;
+    if has_plausible_header {
+        // Bytes 16 to 31 hold the first and the last indexed log position. Set them to 0 and 200.
         content[16..32].fill(0);
         content[31] = 200;
+        // Bytes 36 to 39 hold the index count. Set it to a value from 1 to 32.
         content[36..40].copy_from_slice(&(i32::from(shape & 31) + 1).to_be_bytes());
     }
     let written = fs::write(dir.path().join("20261121000000000"), &content);
@@ -235,39 +277,48 @@ pub fn index(bytes: &[u8]) {
     };
     let Ok(service) = open(shutdown) else { return };
 
+    // Queries on the arbitrary content must respect their limit.
     for hash in 0..10 {
         let positions = service
-            .query(hash, 64, i64::MIN, i64::MAX, u64::MAX)
+            .query(hash, MAX_RESULTS, i64::MIN, i64::MAX, u64::MAX)
             .unwrap_or_default();
-        assert!(positions.len() <= 64);
+        assert!(positions.len() <= MAX_RESULTS);
     }
 
     // New entries must be found, whatever the file contained.
-    let last = service.last_phy().unwrap_or(0);
-    let entries = (0..50u64).map(|n| PendingIndexEntry {
-        key_hash: 3,
-        phy_offset: last.saturating_add(n),
-        store_timestamp: 5_000,
+    let first_new_position = service.last_phy().unwrap_or(0);
+    let last_new_position = first_new_position.saturating_add(NEW_ENTRY_COUNT - 1);
+    let entries = (0..NEW_ENTRY_COUNT).map(|n| PendingIndexEntry {
+        key_hash: NEW_KEY_HASH,
+        phy_offset: first_new_position.saturating_add(n),
+        store_timestamp: NEW_TIMESTAMP,
     });
     service.submit(entries);
-    let newest = last.saturating_add(49);
-    let positions = service
-        .query(3, 64, 5_000, 5_999, u64::MAX)
-        .unwrap_or_default();
-    assert_eq!(positions.first(), Some(&newest), "a new entry is found");
 
-    let _ = (service.write(), service.sync());
+    // A query returns the newest position first.
+    let find_newest = |service: &IndexService| {
+        let (begin, end) = (NEW_TIMESTAMP, NEW_TIMESTAMP + 999);
+        let positions = service.query(NEW_KEY_HASH, MAX_RESULTS, begin, end, u64::MAX);
+        positions.unwrap_or_default().first().copied()
+    };
+    assert_eq!(
+        find_newest(&service),
+        Some(last_new_position),
+        "a new entry is found"
+    );
+
+    let _ = service.write();
+    let _ = service.sync();
     drop(service);
     if let Ok(reopened) = open(IndexShutdownKind::Clean) {
-        let positions = reopened
-            .query(3, 64, 5_000, 5_999, u64::MAX)
-            .unwrap_or_default();
         assert_eq!(
-            positions.first(),
-            Some(&newest),
+            find_newest(&reopened),
+            Some(last_new_position),
             "a new entry is found after a restart"
         );
-        let _ = reopened.truncate_to(last);
+
+        // These calls may fail, but must not panic.
+        let _ = reopened.truncate_to(first_new_position);
         let _ = reopened.expire(u64::MAX);
     }
 }

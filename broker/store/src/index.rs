@@ -187,8 +187,8 @@ impl IndexFile {
         }
     }
 
-    /// Opens an existing file. Returns `None` if its size does not match `layout`, and fails with
-    /// [`StoreError::Damaged`] if its header is impossible.
+    /// Opens an existing index file. Returns `None` if the file's size does not match `layout`.
+    /// Fails with [`StoreError::Damaged`] if the header has impossible values.
     fn open(path: PathBuf, layout: IndexFileCapacity) -> Result<Option<Self>, StoreError> {
         let file = OpenOptions::new()
             .read(true)
@@ -282,8 +282,8 @@ impl IndexFile {
         Ok(())
     }
 
-    /// Adds an entry for a record in memory, and makes it the head of its hash slot's chain
-    /// (upstream `IndexFile.putKey`). After an error the entry has not been added.
+    /// Adds an index entry for a record, in memory only. The entry becomes the head of its hash
+    /// slot's chain (upstream `IndexFile.putKey`). If this fails, the entry has not been added.
     fn put(
         &mut self,
         hash: i32,
@@ -296,11 +296,12 @@ impl IndexFile {
         }
 
         let slot = hash as u32 % self.layout.hash_slots;
-        let previous_number = self.slot(slot)?;
-        let number = self.header.index_count;
+        let previous_head = self.slot(slot)?;
+        let entry_number = self.header.index_count;
 
-        // Entries are numbered from 1. The first one sets the start of the file's range.
-        if number <= 1 {
+        // Entries are numbered from 1. The first entry sets the log position and the time at which
+        // the file begins.
+        if entry_number <= 1 {
             self.header.begin_phy_offset = phy_offset;
             self.header.begin_timestamp = store_timestamp;
         }
@@ -312,14 +313,15 @@ impl IndexFile {
                 key_hash: hash,
                 phy_offset,
                 time_diff_seconds,
-                previous_entry_in_slot: previous_number,
+                previous_entry_in_slot: previous_head,
             }
             .encode(),
         );
-        self.set_slot(slot, number)?;
+        self.set_slot(slot, entry_number)?;
 
-        // The header counts the slots that are in use, and 0 means that this slot was empty.
-        if previous_number == 0 {
+        // The header counts the slots that are in use. A previous head of 0 means that this slot
+        // was empty.
+        if previous_head == 0 {
             self.header.hash_slot_count = self.header.hash_slot_count.saturating_add(1);
         }
         self.header.index_count += 1;
@@ -343,8 +345,10 @@ impl IndexFile {
         Ok(())
     }
 
-    /// Writes the changes to the file: entries, then slots, then the header. Does not sync. If
-    /// there have been no changes for [`IDLE_WRITES`] calls, frees the buffers.
+    /// Writes the changes to the file: entries, then slots, then the header. Does not sync.
+    ///
+    /// After [`IDLE_WRITES`] calls in a row without changes, frees the cached slot pages and the
+    /// entry buffer.
     fn write(&mut self, disk: &dyn Disk) -> io::Result<()> {
         if !self.has_unwritten_changes {
             self.idle_write_rounds += 1;
@@ -358,13 +362,14 @@ impl IndexFile {
         self.idle_write_rounds = 0;
         self.write_entries(disk)?;
 
-        // Write each run of adjacent dirty pages with as few calls as possible.
-        let slots_len = self.layout.hash_slots as usize * 4;
+        // The hash slots, of 4 bytes each, are cached in pages. Write each run of adjacent dirty
+        // pages with as few calls as possible.
+        let slot_table_len = self.layout.hash_slots as usize * 4;
         let is_dirty = |page: &Option<IndexHashSlotPage>| page.as_ref().is_some_and(|p| p.dirty);
         let runs = self
             .hash_slot_pages
             .chunk_by_mut(|a, b| is_dirty(a) == is_dirty(b));
-        let mut run_start = 0;
+        let mut offset_in_table = 0;
         let mut bytes = Vec::new();
         for pages in runs.flat_map(|run| run.chunks_mut(MAX_PAGES_PER_WRITE)) {
             if is_dirty(&pages[0]) {
@@ -372,15 +377,16 @@ impl IndexFile {
                 for page in pages.iter().flatten() {
                     bytes.extend_from_slice(&page.bytes[..]);
                 }
-                // The last page may reach past the slots, into the entries.
-                bytes.truncate(slots_len - run_start);
-                write_all_at(disk, &self.file, &bytes, HEADER + run_start as u64)?;
+                // The last page may be only partly filled with slots. Cut off the rest, which would
+                // overwrite the entries that follow the slot table in the file.
+                bytes.truncate(slot_table_len - offset_in_table);
+                write_all_at(disk, &self.file, &bytes, HEADER + offset_in_table as u64)?;
                 pages
                     .iter_mut()
                     .flatten()
                     .for_each(|page| page.dirty = false);
             }
-            run_start += pages.len() * PAGE;
+            offset_in_table += pages.len() * PAGE;
         }
 
         write_all_at(disk, &self.file, &self.header.encode(), 0)?;
@@ -427,41 +433,43 @@ impl IndexFile {
     }
 
     /// Adds to `out` the log positions of the records that have this key hash and were stored in
-    /// the time range `begin..=end`, newest first. Leaves out positions at or past `below`, and
-    /// stops when `out` has `max` positions.
+    /// the time range `begin_ms..=end_ms`, newest first. Only positions before `position_limit` are
+    /// added. Stops when `out` has `max_count` positions.
     fn query(
         &self,
         hash: i32,
-        max: usize,
-        begin: i64,
-        end: i64,
-        below: u64,
+        max_count: usize,
+        begin_ms: i64,
+        end_ms: i64,
+        position_limit: u64,
         out: &mut Vec<u64>,
     ) -> io::Result<()> {
-        let mut number = self.peek_slot(hash as u32 % self.layout.hash_slots)?;
+        let mut entry_number = self.peek_slot(hash as u32 % self.layout.hash_slots)?;
         // Follow the slot's chain from its newest entry. The number 0 ends the chain.
-        while number > 0 && out.len() < max {
-            let Some(entry) = self.entry(number)? else {
+        while entry_number > 0 && out.len() < max_count {
+            let Some(entry) = self.entry(entry_number)? else {
                 break;
             };
 
-            // Only whole seconds are stored, so the real store time is up to 999 ms after `time`.
+            // An entry holds only whole seconds, so the record was stored up to 999 ms after
+            // `earliest_ms`.
             let time_diff_ms = i64::from(entry.time_diff_seconds) * 1000;
-            let time = self.header.begin_timestamp.saturating_add(time_diff_ms);
-            let is_in_time_range = time.saturating_add(999) >= begin && time <= end;
+            let earliest_ms = self.header.begin_timestamp.saturating_add(time_diff_ms);
+            let is_in_time_range =
+                earliest_ms.saturating_add(999) >= begin_ms && earliest_ms <= end_ms;
             if entry.key_hash == hash && entry.phy_offset >= 0 && is_in_time_range {
                 let phy_offset = entry.phy_offset as u64;
-                if phy_offset < below && !out.contains(&phy_offset) {
+                if phy_offset < position_limit && !out.contains(&phy_offset) {
                     out.push(phy_offset);
                 }
             }
 
-            // A valid link leads to an older entry. Stop at any other, so that a damaged chain
-            // cannot cause an endless loop.
-            if entry.previous_entry_in_slot >= number {
+            // A valid link leads to an older entry, which has a lower number. Stop at an invalid
+            // link, so that a damaged chain cannot cause an endless loop.
+            if entry.previous_entry_in_slot >= entry_number {
                 break;
             }
-            number = self.checked_entry_number(entry.previous_entry_in_slot);
+            entry_number = self.checked_entry_number(entry.previous_entry_in_slot);
         }
         Ok(())
     }
@@ -493,10 +501,12 @@ impl IndexFile {
         Ok(())
     }
 
-    /// Rebuilds the hash chains: links each entry of the file to the previous entry of its slot,
-    /// and fills `slots` with the number of each slot's newest entry. Stops at the first entry that
-    /// is lost or whose record is at or past `trusted_until`, and makes the header end before that
-    /// entry.
+    /// Rebuilds the hash chains: links each entry of the file to the previous entry of its slot.
+    /// Fills `slots`, the slot table, with the number of each slot's newest entry.
+    ///
+    /// An entry is rejected if it is lost, or if its record is at or past the log position
+    /// `trusted_until`. The first rejected entry and all later entries are dropped from the
+    /// header's count.
     ///
     /// The entries are rewritten in the file. The caller must write `slots` and the header.
     fn rebuild_chains(
@@ -510,49 +520,51 @@ impl IndexFile {
         slots.fill(0);
         self.header.hash_slot_count = 0;
 
-        let count = self.header.index_count;
+        let end_number = self.header.index_count;
         let mut buffer = vec![0; ENTRY * ENTRIES_PER_BATCH];
-        let mut number = 1;
+        let mut next_number = 1;
         let mut last_phy_offset = self.header.begin_phy_offset;
         let mut last_time_diff_seconds = 0;
 
         // Read the entries in batches, relink them in the buffer, and write them back.
-        while number < count {
-            let batch_position = self.layout.entry_at(number);
-            let max_len = ((count - number) as usize).min(ENTRIES_PER_BATCH) * ENTRY;
+        while next_number < end_number {
+            let batch_position = self.layout.entry_at(next_number);
+            let max_len = ((end_number - next_number) as usize).min(ENTRIES_PER_BATCH) * ENTRY;
             let read_len = read_full_at(&self.file, &mut buffer[..max_len], batch_position)?;
             let batch_len = read_len / ENTRY * ENTRY;
 
             let mut kept_count = 0;
-            for bytes in buffer[..batch_len].chunks_exact_mut(ENTRY) {
-                let Some(entry) = IndexEntry::decode(bytes) else {
+            for entry_bytes in buffer[..batch_len].chunks_exact_mut(ENTRY) {
+                let Some(entry) = IndexEntry::decode(entry_bytes) else {
                     break;
                 };
-                // Positions never decrease within a file. An entry in a lost page reads as position
-                // 0, so it breaks that order.
+                // The log positions of a file's entries never decrease. If a crash has lost a page
+                // of the file, the entries in that page read as position 0, which breaks this
+                // order.
                 let is_lost = entry.phy_offset < last_phy_offset;
-                let is_untrusted = trusted_until.is_some_and(|to| entry.phy_offset >= to as i64);
+                let is_untrusted =
+                    trusted_until.is_some_and(|limit| entry.phy_offset >= limit as i64);
                 if is_lost || is_untrusted {
                     break;
                 }
                 last_phy_offset = entry.phy_offset;
                 last_time_diff_seconds = entry.time_diff_seconds;
 
-                // Make the entry the head of its slot's chain. The entry's last four bytes are its
-                // link to the former head.
+                // Make the entry the head of its slot's chain. A slot holds the 4-byte number of
+                // its head. The entry's last 4 bytes, from byte 16, link to the former head.
                 let slot_start = (entry.key_hash as u32 % self.layout.hash_slots) as usize * 4;
                 let slot = &mut slots[slot_start..slot_start + 4];
                 if *slot == [0; 4] {
                     self.header.hash_slot_count = self.header.hash_slot_count.saturating_add(1);
                 }
-                bytes[16..].copy_from_slice(slot);
-                slot.copy_from_slice(&(number + kept_count).to_be_bytes());
+                entry_bytes[16..].copy_from_slice(slot);
+                slot.copy_from_slice(&(next_number + kept_count).to_be_bytes());
                 kept_count += 1;
             }
 
             let kept_len = kept_count as usize * ENTRY;
             write_all_at(disk, &self.file, &buffer[..kept_len], batch_position)?;
-            number += kept_count;
+            next_number += kept_count;
 
             // Stop after a rejected entry, or if the file ends early.
             if kept_len < batch_len || batch_len == 0 {
@@ -561,8 +573,8 @@ impl IndexFile {
         }
 
         // If entries were dropped, the header must end with the last entry that was kept.
-        if number < count {
-            self.header.index_count = number;
+        if next_number < end_number {
+            self.header.index_count = next_number;
             self.header.end_phy_offset = last_phy_offset;
             let time_diff_ms = i64::from(last_time_diff_seconds) * 1000;
             self.header.end_timestamp = self.header.begin_timestamp.saturating_add(time_diff_ms);
@@ -649,26 +661,29 @@ pub(crate) struct IndexService {
 }
 
 impl IndexService {
-    /// Opens the index files in `dir`, each with `slots` hash slots and up to `max_index` entries.
-    /// Repairs the newest file unless the last shutdown was clean.
+    /// Opens the index files in `dir`. Each file has `hash_slots` hash slots and up to
+    /// `max_entries` entries. Repairs the newest file unless the last shutdown was clean.
     pub(crate) fn open(
         dir: PathBuf,
-        slots: u32,
-        max_index: u32,
+        hash_slots: u32,
+        max_entries: u32,
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
         last_shutdown: IndexShutdownKind,
     ) -> Result<Self, StoreError> {
         let layout = IndexFileCapacity {
-            hash_slots: slots.max(1),
-            max_entries: max_index.max(2),
+            hash_slots: hash_slots.max(1),
+            max_entries: max_entries.max(2),
         };
         fs::create_dir_all(&dir).map_err(|e| StoreError::io("create", &dir, e))?;
 
-        // Only the newest file can need a repair, because a file is synced before it is sealed.
+        // The newest file is the active one, and all older files are sealed. Only the active file
+        // can need a repair, because a file is synced before it is sealed.
         let mut sealed = open_index_files(&dir, layout)?;
         let mut active = sealed.pop();
-        if let (Some(trusted_until), Some(file)) = (last_shutdown.repair(), &mut active) {
+        if let Some(trusted_until) = last_shutdown.repair()
+            && let Some(file) = &mut active
+        {
             file.repair(trusted_until, &*disk)
                 .map_err(|e| StoreError::io("repair", &file.path, e))?;
         }
@@ -691,18 +706,19 @@ impl IndexService {
 
         // Find the last indexed record in the newest file that has entries. `index_count` is one
         // more than the number of entries.
-        if let Some(last) = service
+        if let Some(newest_file) = service
             .files
             .lock()
             .newest_first()
             .find(|f| f.header.index_count > 1)
         {
-            service
-                .last_indexed_phy_offset
-                .store(last.header.end_phy_offset.max(0) as u64, Ordering::Release);
+            service.last_indexed_phy_offset.store(
+                newest_file.header.end_phy_offset.max(0) as u64,
+                Ordering::Release,
+            );
             service
                 .last_indexed_timestamp
-                .store(last.header.end_timestamp, Ordering::Release);
+                .store(newest_file.header.end_timestamp, Ordering::Release);
         }
         Ok(service)
     }
@@ -764,8 +780,8 @@ impl IndexService {
         }
     }
 
-    /// Adds one entry to the active file. If that file is full, first writes, syncs and seals it.
-    /// If there is no active file, creates one.
+    /// Adds one entry to the active file. If the active file is full, it is first written, synced
+    /// and sealed. If there is no active file then, a new one is created.
     fn put(&self, files: &mut IndexFileSet, entry: &PendingIndexEntry) -> Result<(), StoreError> {
         if let Some(full_file) = files.active.as_mut().filter(|file| file.is_full()) {
             full_file
@@ -781,16 +797,20 @@ impl IndexService {
 
         let active = match &mut files.active {
             Some(active) => active,
-            vacant => {
+            no_active_file => {
                 let previous = files.sealed.last();
                 let path = self.new_path(previous);
-                let header = previous.map(|file| file.header).unwrap_or_default();
-                let new_file =
-                    vacant.insert(IndexFile::create(path, self.layout, header.successor())?);
-                // Write the header at once, in case upstream opens this store after a kill. It
-                // skips the replayed records that are before the end position in the newest file's
-                // header (`IndexService.buildIndex`). With a header of zeros, it would index them
-                // all again.
+                let previous_header = previous.map(|file| file.header).unwrap_or_default();
+                let new_file = no_active_file.insert(IndexFile::create(
+                    path,
+                    self.layout,
+                    previous_header.successor(),
+                )?);
+                // Write the header at once, in case this process is killed and Apache's broker
+                // opens the store next. Apache's broker replays the log, and skips the records
+                // before the end position in the newest file's header (`IndexService.buildIndex`).
+                // If that header were all zeros, Apache's broker would index those records a second
+                // time.
                 write_all_at(&*self.disk, &new_file.file, &new_file.header.encode(), 0)
                     .map_err(|e| StoreError::io("write", &new_file.path, e))?;
                 new_file
@@ -860,33 +880,36 @@ impl IndexService {
             .map_err(|e| StoreError::sync(&self.dir, e))
     }
 
-    /// Returns the log positions of up to `max` records that have this key hash and were stored in
-    /// the time range `begin..=end`, newest first. Positions at or past `below` are left out.
+    /// Returns the log positions of up to `max_count` records that have this key hash and were
+    /// stored in the time range `begin_ms..=end_ms`, newest first. Only positions before
+    /// `position_limit` are returned.
     pub(crate) fn query(
         &self,
         hash: i32,
-        max: usize,
-        begin: i64,
-        end: i64,
-        below: u64,
+        max_count: usize,
+        begin_ms: i64,
+        end_ms: i64,
+        position_limit: u64,
     ) -> Result<Vec<u64>, StoreError> {
-        let is_relevant = |f: &IndexFile| f.header.index_count > 1 && f.header.overlaps(begin, end);
+        let is_relevant = |file: &IndexFile| {
+            let has_entries = file.header.index_count > 1;
+            has_entries && file.header.overlaps(begin_ms, end_ms)
+        };
         let mut positions = Vec::new();
-        // Adds the matches in one file to `positions`, and returns whether more are needed.
-        let mut read = |file: &IndexFile| {
-            file.query(hash, max, begin, end, below, &mut positions)
-                .map_err(|e| StoreError::io("read", &file.path, e))?;
-            Ok::<bool, StoreError>(positions.len() < max)
+        let add_matches = |file: &IndexFile, positions: &mut Vec<u64>| {
+            file.query(hash, max_count, begin_ms, end_ms, position_limit, positions)
+                .map_err(|e| StoreError::io("read", &file.path, e))
         };
 
         // Read the active file under the lock, and the sealed files after releasing it.
         let sealed: Vec<Arc<IndexFile>> = {
             let mut files = self.files.lock();
             self.catch_up_locked(&mut files)?;
-            if let Some(active) = files.active.as_ref().filter(|f| is_relevant(f))
-                && !read(active)?
-            {
-                return Ok(positions);
+            if let Some(active) = files.active.as_ref().filter(|f| is_relevant(f)) {
+                add_matches(active, &mut positions)?;
+                if positions.len() >= max_count {
+                    return Ok(positions);
+                }
             }
             files
                 .sealed
@@ -898,25 +921,27 @@ impl IndexService {
         };
 
         for file in &sealed {
-            if !read(file)? {
+            add_matches(file, &mut positions)?;
+            if positions.len() >= max_count {
                 break;
             }
         }
         Ok(positions)
     }
 
-    /// Removes the entries of the records from `position` of the log on, because other records will
-    /// be written there.
+    /// Removes the index entries of all records at or past the log position `position`, because the
+    /// log is being truncated there.
     pub(crate) fn truncate_to(&self, position: u64) -> Result<(), StoreError> {
         let mut files = self.files.lock();
         self.pending_entries
             .lock()
-            .retain(|r| r.phy_offset < position);
+            .retain(|entry| entry.phy_offset < position);
 
-        // Delete the newest files as long as none of their entries stays. Each time, the previous
-        // file becomes the active one.
-        let has_no_earlier_entry = |f: &mut IndexFile| {
-            f.header.index_count <= 1 || f.header.begin_phy_offset >= position as i64
+        // Delete the newest files as long as they have no entry before `position`. After each
+        // deletion, `reopen` makes the previous file the active one.
+        let has_no_earlier_entry = |file: &mut IndexFile| {
+            let is_empty = file.header.index_count <= 1;
+            is_empty || file.header.begin_phy_offset >= position as i64
         };
         while let Some(removed) = files.active.take_if(has_no_earlier_entry) {
             fs::remove_file(&removed.path)
@@ -924,16 +949,19 @@ impl IndexService {
             files.reopen(self.layout)?;
         }
 
-        // If the remaining file has entries to remove, write it out and rebuild its chains without
-        // them. The rebuild works on the file, so drop the cached slot pages.
-        if let Some(last) = &mut files.active
-            && last.header.end_phy_offset >= position as i64
+        // The active file may still have entries at or past `position`, which `repair` removes.
+        // `repair` works directly on the file, so first write all changes and drop the cached slot
+        // pages.
+        if let Some(active) = &mut files.active
+            && active.header.end_phy_offset >= position as i64
         {
-            let io = |e| StoreError::io("cut", &self.dir, e);
-            last.has_unwritten_changes = true;
-            last.write(&*self.disk).map_err(io)?;
-            last.hash_slot_pages = Vec::new();
-            last.repair(Some(position), &*self.disk).map_err(io)?;
+            let to_store_error = |e| StoreError::io("cut", &self.dir, e);
+            active.has_unwritten_changes = true;
+            active.write(&*self.disk).map_err(to_store_error)?;
+            active.hash_slot_pages = Vec::new();
+            active
+                .repair(Some(position), &*self.disk)
+                .map_err(to_store_error)?;
         }
 
         // `u64::MAX` means that the index is empty.
@@ -1032,8 +1060,8 @@ impl IndexService {
     }
 }
 
-/// Opens the index files in `dir`, oldest first. Their names are timestamps of 17 digits. Deletes
-/// damaged files, and skips files whose size does not match `layout`.
+/// Opens the index files in `dir`, oldest first. An index file is named after a timestamp of 17
+/// digits. Deletes damaged files, and skips files whose size does not match `layout`.
 fn open_index_files(dir: &Path, layout: IndexFileCapacity) -> Result<Vec<IndexFile>, StoreError> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir).map_err(|e| StoreError::io("list", dir, e))? {
@@ -1053,7 +1081,9 @@ fn open_index_files(dir: &Path, layout: IndexFileCapacity) -> Result<Vec<IndexFi
     for name in names {
         let path = dir.join(name);
         match IndexFile::open(path.clone(), layout) {
-            Ok(file) => files.extend(file),
+            Ok(Some(file)) => files.push(file),
+            // The file's size does not match `layout`.
+            Ok(None) => {}
             // Remove a damaged file. Its entries are rebuilt from the log.
             Err(StoreError::Damaged(text)) => {
                 tracing::warn!(text, "the file is removed");

@@ -181,8 +181,8 @@ impl JavaDLedgerStore {
             .map_or(self.start(), |last| last.end())
     }
 
-    /// Whether the log is known to have had more entries than can be read now. An entry that was
-    /// being written when the broker died is not damage.
+    /// Whether the Java log is known to have had more entries than can be read now. An incomplete
+    /// last entry, which was being written when the Java broker died, does not count as damage.
     ///
     /// # Errors
     ///
@@ -194,9 +194,9 @@ impl JavaDLedgerStore {
             read => read.map_err(|e| StoreError::io("read", &path, e))?,
         };
 
-        // The log is damaged if it ends before the committed entry. The library counts indices from
-        // 0 and we count from 1, so a committed index equal to our last index means that one entry
-        // is missing.
+        // The log is damaged if it ends before the last committed entry. The DLedger library
+        // numbers entries from 0, but `last_entry` numbers them from 1. So if the two indices are
+        // equal, one committed entry is already missing.
         let committed_index = String::from_utf8_lossy(&checkpoint)
             .lines()
             .find_map(|line| line.strip_prefix("committedIndex=")?.parse::<u64>().ok());
@@ -205,7 +205,7 @@ impl JavaDLedgerStore {
             return Ok(true);
         }
 
-        // Entries in a file after the end show that the log continued.
+        // The log is also damaged if a file after its readable end contains an entry.
         for (_, path) in self
             .log_files_with_start_offset
             .iter()
@@ -218,35 +218,39 @@ impl JavaDLedgerStore {
         Ok(false)
     }
 
-    /// Calls `visit` with the header and body of each entry, starting in the file with the index
-    /// `first_file`. Stops at the first entry that is incomplete or does not continue the log.
+    /// Calls `visit` with the header and body of each log entry, starting in the log file with the
+    /// index `first_file`. Stops without an error at the first entry that is incomplete, or that is
+    /// not a valid successor of the previous entry.
     fn read_entries(
         &self,
         first_file: usize,
         mut visit: impl FnMut(&RaftFrameHeader, &[u8]) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
-        let mut last = None::<RaftFrameHeader>;
+        let mut previous_header = None::<RaftFrameHeader>;
         let mut body = Vec::new();
 
-        for (base, path) in &self.log_files_with_start_offset[first_file..] {
+        for (file_start, path) in &self.log_files_with_start_offset[first_file..] {
             let read_error = |e| StoreError::io("read", path, e);
             let mut file =
                 BufReader::with_capacity(LOG_BUFFER, File::open(path).map_err(read_error)?);
-            let mut position = *base;
-            let end = base + self.file_size;
+            let mut position = *file_start;
+            let file_end = file_start + self.file_size;
 
-            while let Some(frame) =
-                read_entry(&mut file, position, end, &mut body).map_err(read_error)?
+            while let Some(header) =
+                read_entry(&mut file, position, file_end, &mut body).map_err(read_error)?
             {
-                if last.is_some_and(|last| !self.follows(&last, &frame)) {
+                if previous_header
+                    .is_some_and(|previous_header| !self.follows(&previous_header, &header))
+                {
                     return Ok(());
                 }
-                visit(&frame, &body)?;
-                (position, last) = (frame.end(), Some(frame));
+                visit(&header, &body)?;
+                position = header.end();
+                previous_header = Some(header);
             }
 
             // A file without entries ends the log.
-            if position == *base {
+            if position == *file_start {
                 break;
             }
         }
@@ -265,17 +269,20 @@ impl JavaDLedgerStore {
             && next.term >= last.term
     }
 
-    /// Writes the converted store into the directory `to`, and syncs it. Entries that are not known
-    /// to be committed are kept, because they may have been acknowledged. After each file,
-    /// `progress` is called with the number of converted bytes of the log and their total.
+    /// Writes a converted copy of the Java store into `target_dir`, and syncs the copy. Log entries
+    /// that are not known to be committed are copied too, because they may have been acknowledged.
+    ///
+    /// After each log file, `progress` is called with the number of bytes converted so far and the
+    /// size of the whole log.
     ///
     /// # Errors
     ///
-    /// If `to` is neither empty nor an unfinished conversion, the log is empty or damaged before
-    /// its last files, or on an I/O error.
+    /// - If `target_dir` is not empty, unless it holds an unfinished conversion.
+    /// - If the log is empty, or is damaged before its last files.
+    /// - On an I/O error.
     pub fn convert(
         &self,
-        to: &Path,
+        target_dir: &Path,
         disk: &dyn Disk,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<(), StoreError> {
@@ -285,23 +292,23 @@ impl JavaDLedgerStore {
             ));
         }
 
-        let _lock = self.prepare_target(to)?;
-        self.check_free_space(to, disk)?;
+        let _lock = self.prepare_target(target_dir)?;
+        self.check_free_space(target_dir, disk)?;
 
-        let log_dir = member_dir(to, &self.paths.self_id);
+        let log_dir = member_dir(target_dir, &self.paths.self_id);
         ensure_private_dir(&log_dir).map_err(|e| StoreError::io("create", &log_dir, e))?;
         self.convert_log(&log_dir, disk, progress)?;
-        self.copy_other_files(to, disk)?;
+        self.copy_other_files(target_dir, disk)?;
         if self.is_damaged()? {
-            // The copied queues may point past the end of the damaged log. Recovery expects that
-            // only after a crash, so create the file `abort`, which signals one.
-            create_synced(to, "abort")?;
+            // The copied queues may point past the end of the damaged log. Recovery expects such
+            // queues only after a crash, so create the file `abort`, which signals a crash.
+            create_synced(target_dir, "abort")?;
         }
 
-        // Everything is durable, so a broker may now start on the copy.
-        let marker = to.join(CONVERTING);
+        // Everything is durable. Remove the marker that keeps brokers from starting on the copy.
+        let marker = target_dir.join(CONVERTING);
         fs::remove_file(&marker).map_err(|e| StoreError::io("remove", marker, e))?;
-        sync_dir(to)
+        sync_dir(target_dir)
     }
 
     /// Fails if the disk of `to` has no room for the log.
@@ -335,13 +342,13 @@ impl JavaDLedgerStore {
         copy_dir(&self.paths.root, to, &excluded_inodes, disk)
     }
 
-    /// Creates or empties the directory `to` and locks it. Afterwards it contains only the marker
-    /// file [`CONVERTING`].
+    /// Creates or empties the directory `to`, which will receive the converted store, and locks it.
+    /// Afterwards the directory contains only the lock file and the marker file [`CONVERTING`].
     fn prepare_target(&self, to: &Path) -> Result<StoreDirLock, StoreError> {
-        let target = resolve_path(to)?;
+        let resolved_target = resolve_path(to)?;
         for source in self.paths.data_dirs.iter().chain([&self.paths.root]) {
             let source = resolve_path(source)?;
-            if target.starts_with(&source) || source.starts_with(&target) {
+            if resolved_target.starts_with(&source) || source.starts_with(&resolved_target) {
                 return Err(StoreError::Invalid(format!(
                     "{} overlaps the Java store: name a directory beside it",
                     to.display()
@@ -349,12 +356,15 @@ impl JavaDLedgerStore {
             }
         }
 
-        // `list_leftovers` rejects a directory with other content. Call it before locking, too, so
-        // that no lock file is left in such a directory.
+        // `list_leftovers` fails if the directory contains anything other than an unfinished
+        // conversion. Make this check before locking, so that no lock file is left in a directory
+        // that is rejected.
         fs::create_dir_all(to).map_err(|e| StoreError::io("create", to, e))?;
         list_leftovers(to)?;
         let lock = lock(to)?;
 
+        // Remove the leftovers. List them again, because they may have changed before the lock was
+        // taken.
         for path in list_leftovers(to)? {
             let removed = if path.is_dir() {
                 fs::remove_dir_all(&path)
@@ -365,34 +375,40 @@ impl JavaDLedgerStore {
         }
 
         create_synced(to, CONVERTING)?;
-        target.parent().map_or(Ok(()), sync_dir)?;
+        resolved_target.parent().map_or(Ok(()), sync_dir)?;
         Ok(lock)
     }
 
-    /// Writes the entries of the log into `dir` as our frames, with one file for each source file,
-    /// and marks the result as [`RESTORED`]. `progress` is called after each file with the number
-    /// of converted bytes and their total.
+    /// Converts the entries of the Java log to the frames of this broker's Raft log, and writes
+    /// them into `dir`. Each source file becomes one output file. Finally creates the marker file
+    /// [`RESTORED`].
+    ///
+    /// After each file, `progress` is called with the number of bytes converted so far and the size
+    /// of the whole log.
     fn convert_log(
         &self,
         dir: &Path,
         disk: &dyn Disk,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<(), StoreError> {
-        let total = self.end() - self.start();
+        let total_bytes = self.end() - self.start();
         let mut sources = self.log_files_with_start_offset.iter();
         let mut output = None::<FileCopyWriter<'_>>;
         let mut converted_end = self.start();
 
-        self.read_entries(0, |frame, body| {
+        let first_file = 0;
+        self.read_entries(first_file, |frame, body| {
             // Leave out a last entry that was found to be torn when the store was opened.
             if frame.phy_offset >= self.end() {
                 return Ok(());
             }
 
-            if output.is_none() && frame.index > 1 {
-                // The log's first entry is not the group's first, so retention has deleted earlier
-                // ones. The term of the last deleted entry is unknown. Using this entry's term is
-                // safe, because no member has the deleted entry to compare it with.
+            let is_first_entry = output.is_none();
+            if is_first_entry && frame.index > 1 {
+                // Retention has deleted the entries before this one. Raft needs the index and the
+                // term of the last deleted entry, but that term is unknown. It is safe to use this
+                // entry's term instead, because no member has the deleted entry and could notice a
+                // difference.
                 let last_compacted = RaftEntryId {
                     index: frame.index - 1,
                     term: frame.term,
@@ -400,13 +416,14 @@ impl JavaDLedgerStore {
                 write_compacted_mark(dir, last_compacted, frame.phy_offset)?;
             }
 
-            // Start an output file for the first entry, and after each gap. A gap is the padding at
-            // the end of a source file, and becomes a blank record.
-            if output.is_none() || frame.phy_offset != converted_end {
+            // Start an output file for the first entry, and after each gap between two entries. A
+            // gap is the padding at the end of a source file. In the output file, a blank record
+            // fills the gap.
+            if is_first_entry || frame.phy_offset != converted_end {
                 if let Some(mut full_file) = output.take() {
                     full_file.append(&record::blank(frame.phy_offset - converted_end))?;
                     full_file.finish()?;
-                    progress(frame.phy_offset - self.start(), total);
+                    progress(frame.phy_offset - self.start(), total_bytes);
                 }
                 let path = dir.join(file_name(frame.phy_offset));
                 let source = sources.next().map(|(_, source)| source);
@@ -430,7 +447,7 @@ impl JavaDLedgerStore {
         }
 
         output.map_or(Ok(()), FileCopyWriter::finish)?;
-        progress(total, total);
+        progress(total_bytes, total_bytes);
         create_synced(dir, RESTORED)
     }
 }

@@ -53,9 +53,11 @@ pub struct DurableCommitLogRange {
 }
 
 impl ReadOnlyCommitLog {
-    /// Finds the log of the store in `root`. `commit_log` is the value of `storePathCommitLog` or
-    /// `storePathDLedgerCommitLog`, if that key is set. Without it, the log is in the only
-    /// directory named `dledger-<member>`, or in `commitlog` if there is no such directory.
+    /// Finds the log of the store in `root`.
+    ///
+    /// `commit_log` is the log's directory, if `storePathCommitLog` or `storePathDLedgerCommitLog`
+    /// sets one. Otherwise the log is in the subdirectory `dledger-<member>`, of which there must
+    /// be at most one. Without such a subdirectory, the log is in `commitlog`.
     ///
     /// # Errors
     ///
@@ -91,7 +93,7 @@ impl ReadOnlyCommitLog {
             )));
         }
 
-        // Only the Java broker keeps a member's log in a subdirectory `data`.
+        // Only the Java broker keeps the log of a dledger member in a subdirectory `data`.
         if dir.join("data").is_dir() {
             return Err(StoreError::Unsupported(format!(
                 "{} is the log of a DLedger group of the Java broker, which cannot be backed up",
@@ -99,7 +101,8 @@ impl ReadOnlyCommitLog {
             )));
         }
 
-        // A dledger log at a custom path is recognized by its file `compacted`.
+        // A dledger log is recognized by the name of its directory or, at a custom path, by its
+        // file `compacted`.
         Ok(Self {
             root: root.to_owned(),
             is_dledger: member_dirs.contains(&dir) || dir.join(COMPACTED_FILE).exists(),
@@ -117,30 +120,32 @@ impl ReadOnlyCommitLog {
         &self.dir
     }
 
-    /// Returns the part of the log that can be backed up: from the first file after the last gap,
-    /// up to the end of what is on disk and, in a dledger group, committed. The range is empty if
-    /// the log has no files.
+    /// Returns the part of the log that can be backed up. That part starts with the first file
+    /// after the last gap between files. It ends where the log is no longer known to be on disk or,
+    /// in a dledger group, to be committed. The range is empty if the log has no files.
     ///
     /// # Errors
     ///
     /// If the files of the log cannot be listed or read.
     pub fn extent(&self) -> Result<DurableCommitLogRange, StoreError> {
-        let mut files = Vec::new();
+        let mut bases_and_lengths = Vec::new();
         for base in numbered_files(&self.dir).map_err(|e| StoreError::io("list", &self.dir, e))? {
             let path = self.dir.join(file_name(base));
             match fs::metadata(&path) {
-                Ok(metadata) => files.push((base, metadata.len())),
-                // Retention deleted it meanwhile.
+                Ok(metadata) => bases_and_lengths.push((base, metadata.len())),
+                // Retention has deleted the file since it was listed.
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                 Err(e) => return Err(StoreError::io("look at", path, e)),
             }
         }
 
-        // Ignore foreign files, whose start position is not a multiple of the file size.
-        let Some(segment_size) = common_size(&files) else {
+        let Some(segment_size) = common_size(&bases_and_lengths) else {
             return Ok(DurableCommitLogRange::default());
         };
-        let bases: Vec<u64> = files
+
+        // A file's base is its start position in the log. Ignore a file whose base is not a
+        // multiple of the segment size, because such a file does not belong to this log.
+        let bases: Vec<u64> = bases_and_lengths
             .iter()
             .map(|(base, _)| *base)
             .filter(|base| base % segment_size == 0)
@@ -166,11 +171,15 @@ impl ReadOnlyCommitLog {
     /// Returns the position up to which the log is final: certainly on disk and, in a dledger
     /// group, committed.
     ///
-    /// The saved flush state says how much is on disk; without it, the file `offsets` gives a lower
-    /// bound. `offsets` also says how much has entered the queues, which only committed entries do.
-    /// Fails if the files give no usable position even after retries.
+    /// Two files of the store provide that position. The saved flush state says how much of the log
+    /// is on disk. The file `offsets` gives a lower bound for the same, which is used if the flush
+    /// state is missing. `offsets` also says how much of the log has been dispatched to the queues,
+    /// and only committed entries are dispatched.
+    ///
+    /// Fails if these files give no usable position, even after retries.
     fn durable_end(&self) -> Result<u64, StoreError> {
-        // A broker may be writing these files, so retry until they are consistent with each other.
+        // A running broker may be in the middle of writing these files, so retry if they give no
+        // position.
         for _ in 0..READ_ATTEMPTS {
             let flushed_offset =
                 SavedCommitLogFlushState::read(&self.root)?.map(|state| state.flushed_offset);
@@ -272,7 +281,8 @@ impl ReadOnlyCommitLog {
         Ok(None)
     }
 
-    /// Reads a range that is within one file. Returns `None` if retention has deleted the file.
+    /// Reads a range of the log. The range must lie within one file. Returns `None` if retention
+    /// has deleted that file.
     ///
     /// # Errors
     ///
@@ -286,9 +296,9 @@ impl ReadOnlyCommitLog {
             return Ok(Some(Vec::new()));
         }
 
-        let base = range.start - range.start % segment_size;
-        debug_assert!(range.end <= base + segment_size);
-        let path = self.dir.join(file_name(base));
+        let file_start = range.start - range.start % segment_size;
+        debug_assert!(range.end <= file_start + segment_size);
+        let path = self.dir.join(file_name(file_start));
         let file = match File::open(&path) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -296,7 +306,7 @@ impl ReadOnlyCommitLog {
         };
 
         let mut bytes = vec![0; (range.end - range.start) as usize];
-        let read_len = read_full_at(&file, &mut bytes, range.start - base)
+        let read_len = read_full_at(&file, &mut bytes, range.start - file_start)
             .map_err(|e| StoreError::io("read", &path, e))?;
         if read_len != bytes.len() {
             return Err(StoreError::io(
@@ -358,8 +368,10 @@ fn last_record_of_file(path: &Path, base: u64) -> io::Result<Option<(u64, Vec<u8
     Ok(Some((base + file_offset, bytes)))
 }
 
-/// Removes the messages that were stored after `until_ms`, if given, and an incomplete message at
-/// the end. The log must end at `end`, and no broker may be using it. Returns the new end.
+/// Cuts the log before the first message that was stored after `until_ms`, if that time is given.
+/// An incomplete message at the end is removed too. Returns the new end of the log.
+///
+/// The data in the log's files must end at the position `end`, and no broker may be using the log.
 ///
 /// # Errors
 ///
@@ -371,10 +383,12 @@ pub fn truncate_log(
     until_ms: Option<i64>,
 ) -> Result<u64, StoreError> {
     let log = CommitLogSegments::open(dir.to_owned(), segment_size, Arc::new(RealDisk))?;
-    // Make the scan skip damage before `end`, instead of taking it for the end of the log.
+    // Tell the scan below that the log reaches `end`. The scan then skips a damaged part before
+    // `end`, instead of treating the damage as the end of the log.
     log.set_known_end_offset(end);
 
-    // Only the end of the log needs a scan: start at the newest segment whose first record is kept.
+    // Only the tail of the log needs a scan. Start the scan at the newest segment whose first
+    // record was stored by `until_ms`, and is therefore kept.
     let is_first_record_kept = |base| -> Result<bool, StoreError> {
         let mut head = [0; record::STORE_TIMESTAMP_HEAD];
         let read_len = log
@@ -462,12 +476,12 @@ pub fn init_dledger_group(
     Ok(new_end)
 }
 
-/// Gives each complete entry before `end` its [restored header](restored_header), and stops at the
-/// first message that was stored after `until_ms`. Returns the original header of the last entry to
-/// keep, or `None` if no entry is kept.
+/// Rewrites the header of each complete Raft entry (a frame) before `end` to its [restored
+/// header](restored_header). Stops at the first entry whose message was stored after `until_ms`.
+/// Returns the original header of the last entry to keep, or `None` if no entry is kept.
 ///
-/// `known_end` is a position that the log had reached by `until_ms`. It decides about trailing
-/// entries without messages, which have no timestamp.
+/// An entry without messages has no timestamp to compare with `until_ms`. Such an entry is known to
+/// be early enough if it ends by `known_end`, a position that the log had reached at `until_ms`.
 fn rewrite_frame_headers(
     log: &CommitLogSegments,
     dir: &Path,
@@ -487,9 +501,9 @@ fn rewrite_frame_headers(
             .read(position, &mut head)
             .map_err(|e| StoreError::io("read", &segment.path, e))?;
 
-        // Ignore the header's CRC. If the log was restored before, a backup may have one part of a
-        // header from before that rewrite and the other part from after it. The backup's objects
-        // have their own checksums.
+        // Ignore the header's CRC, because the header may be torn: if an earlier restore has
+        // rewritten it, a backup may hold one part of the old header and one part of the new
+        // header. Damage is detected anyway, because the backup's objects have their own checksums.
         let parsed_frame = RaftFrameHeader::parse_without_crc(&head[..read_len])
             .filter(|frame| frame.phy_offset == position);
         let is_incomplete = match parsed_frame {
@@ -500,6 +514,7 @@ fn rewrite_frame_headers(
             break;
         }
 
+        // Accept the frame only if its index follows that of the previous frame.
         let next_frame = parsed_frame.filter(|frame| {
             previous_frame.is_none_or(|previous| frame.index == previous.index + 1)
         });
@@ -531,7 +546,8 @@ fn rewrite_frame_headers(
                 .map_err(|e| StoreError::io("write", &segment.path, e))?;
         }
 
-        // If the log does not begin with the group's first entry, record which entry precedes it.
+        // If the log does not begin with the entry of index 1, mark the earlier entries as
+        // compacted.
         if previous_frame.is_none() && frame.index > 1 {
             let compacted_entry = RaftEntryId {
                 index: frame.index - 1,
@@ -542,8 +558,8 @@ fn rewrite_frame_headers(
 
         previous_frame = Some(frame);
 
-        // An entry without messages is kept if it is known to be early enough, or once a later
-        // message is kept.
+        // Keep an entry that has messages or is known to be early enough. Any other entry is kept
+        // only if a later entry is kept.
         if has_messages || until_ms.is_none() || frame.end() <= known_end {
             last_kept_frame = Some(frame);
         }

@@ -74,12 +74,12 @@ pub(crate) struct PreviousStop {
     pub(crate) flushed_offset: u64,
 }
 
-/// Returns a position that the log certainly reached, even if parts before it are damaged.
+/// Returns a log position that the log has certainly reached, even if parts before that position
+/// are damaged.
 ///
-/// After a clean stop, the result is the dispatched position of the saved offsets, or just past the
-/// start of the last file with a record if that is higher. After any other stop, it is the highest
-/// position that was certainly on disk, according to the flushed offset, the saved offsets, the
-/// checkpoint and the limit of unflushed bytes.
+/// After a clean stop, everything that was written is on disk, so the saved offsets and the log
+/// files show how far the log reached. After any other stop, only synced data counts. There are
+/// four lower bounds for the end of the synced data, and the highest one is returned.
 fn known_min_end(
     log: &CommitLogSegments,
     config: &StoreConfig,
@@ -101,10 +101,12 @@ fn known_min_end(
         return Ok(dispatched_end.max(min_end_by_files));
     }
 
-    // Flow control limits how many bytes can wait for a sync. So the log was on disk up to that
-    // many bytes before any position that it reached.
+    // Flow control lets at most `max_unflushed_bytes` wait for a sync. The log reached
+    // `min_end_by_files`, so it was synced up to at least that position minus this limit.
     let max_unflushed_bytes = config.max_unflushed_bytes + config.tail_cache_bytes as u64;
     let synced_by_limit = min_end_by_files.saturating_sub(max_unflushed_bytes);
+
+    // The saved offsets and the checkpoint each give another lower bound.
     let synced_by_offsets = saved_offsets.map_or(0, |offsets| offsets.dispatch_synced_phy_offset);
     let synced_by_checkpoint = start_by_time(log, checkpoint)?;
 
@@ -137,8 +139,8 @@ pub(crate) fn index_hashes(
     }
 }
 
-/// Converts a record from the log into the form that queues and index need. Returns `None` if the
-/// record names an invalid queue.
+/// Extracts from a log record what is needed to add the record to its consume queue and to the key
+/// index. Returns `None` if the record's topic or queue id is invalid.
 pub(crate) fn to_dispatched_message(
     queues: &ConsumeQueueStore,
     record: &StoredRecord<'_>,
@@ -203,35 +205,38 @@ pub(crate) fn queue_unit(message: &DispatchedMessage) -> CqUnit {
     }
 }
 
-/// Returns where to start the scan after an unclean stop, by upstream's rule: at the newest file
-/// whose first record is not newer than the checkpoint's safe timestamp. If there is no such file,
-/// the scan starts at the beginning of the log.
+/// Returns the position at which the scan of the log starts after an unclean stop.
 ///
-/// Unlike upstream, this requires a complete record, because a partly written one can have any
-/// timestamp. It also ignores files written after the clock was set back, which only look older
-/// than the checkpoint.
+/// The checkpoint has a *safe timestamp*, up to which log and queues are on disk. As in upstream,
+/// the scan starts at the newest file whose first record is not newer than that timestamp. If there
+/// is no such file, the scan starts at the beginning of the log.
+///
+/// Unlike upstream, this function skips two kinds of files:
+///
+/// - A file whose first record is incomplete, because such a record can have any timestamp.
+/// - A file that was written after the clock was set back, because it only appears to be old.
 fn start_by_time(log: &CommitLogSegments, checkpoint: &StoreCheckpoint) -> Result<u64, StoreError> {
     let safe_timestamp = checkpoint.safe_timestamp();
-    let mut candidate_bases = Vec::new();
-    let mut latest_timestamp = i64::MIN;
+    let mut candidate_starts = Vec::new();
+    let mut last_candidate_timestamp = i64::MIN;
 
-    // Collect the files that are old enough, from the oldest to the newest.
+    // Collect the candidates: the files that are old enough, in the order of the log.
     for segment in log.all().iter().filter(|s| !s.is_missing) {
-        let mut head = [0; record::STORE_TIMESTAMP_HEAD];
-        let Some(first_position) = first_record(log, segment.base_offset)? else {
+        let mut record_head = [0; record::STORE_TIMESTAMP_HEAD];
+        let Some(first_record_position) = first_record(log, segment.base_offset)? else {
             continue;
         };
         let read_len = log
-            .read(first_position, &mut head)
+            .read(first_record_position, &mut record_head)
             .map_err(|e| StoreError::io("read", &segment.path, e))?;
 
-        match record::store_timestamp(&head[..read_len]) {
-            Some(time) if (latest_timestamp..=safe_timestamp).contains(&time) => {
-                candidate_bases.push(segment.base_offset);
-                latest_timestamp = time;
+        match record::store_timestamp(&record_head[..read_len]) {
+            Some(time) if (last_candidate_timestamp..=safe_timestamp).contains(&time) => {
+                candidate_starts.push(segment.base_offset);
+                last_candidate_timestamp = time;
             }
-            // The file is too new, or was written after the clock was set back. If its first record
-            // is complete, the timestamp is real, and no later file is a candidate either.
+            // The file is too new, or was written after the clock was set back. Its first record is
+            // complete, so the timestamp can be trusted, and no later file is a candidate either.
             Some(_) if is_valid_scan_start(log, segment.base_offset)? => break,
             // The first record is incomplete, so its timestamp means nothing.
             _ => {}
@@ -239,9 +244,9 @@ fn start_by_time(log: &CommitLogSegments, checkpoint: &StoreCheckpoint) -> Resul
     }
 
     // Choose the newest candidate whose first record is complete.
-    for base in candidate_bases.into_iter().rev() {
-        if is_valid_scan_start(log, base)? {
-            return Ok(base);
+    for start in candidate_starts.into_iter().rev() {
+        if is_valid_scan_start(log, start)? {
+            return Ok(start);
         }
     }
     Ok(log.min_offset())
@@ -298,7 +303,11 @@ fn first_record(log: &CommitLogSegments, base: u64) -> Result<Option<u64>, Store
     }
 }
 
-/// Finds the end of the log, truncates it there, and brings queues and index up to date with it.
+/// Recovers the store at start: finds the end of the log, truncates the log there, and makes the
+/// queues and the index match the log.
+///
+/// `saved_offsets` say how far the previous process had dispatched records to the queues and the
+/// index. Recovery *replays* the log from there: it scans the records and dispatches them.
 pub(crate) fn recover(
     log: &Arc<CommitLogSegments>,
     queues: &ConsumeQueueStore,
@@ -318,8 +327,8 @@ pub(crate) fn recover(
         return recovery.reset_for_empty_log();
     }
 
-    // Tell the scan up to where it must skip invalid bytes as damage, instead of taking them for
-    // the end of the log.
+    // Invalid bytes normally mark the end of the log. Find a position that the log is known to have
+    // reached, so that the scan treats invalid bytes before that position as damage and skips them.
     if config.raft_log.is_none() {
         let min_end = known_min_end(
             log,
@@ -331,7 +340,8 @@ pub(crate) fn recover(
         log.set_known_end_offset(min_end);
     }
 
-    // If the saved offsets describe another log, so do queues and index.
+    // The log may have been replaced since the offsets were saved. The queues and the index then
+    // belong to the old log, too, and must be rebuilt.
     let inputs = gather_inputs(log, queues, previous_stop.was_clean, saved_offsets)?;
     if inputs.is_other_log {
         tracing::warn!(
@@ -345,14 +355,16 @@ pub(crate) fn recover(
     let plan = recovery.plan_replay(&inputs, checkpoint)?;
     recovery.catch_up_index(&plan, inputs.min_phy_offset)?;
 
-    // Without saved offsets that match at least the synced part of the log, another broker may have
-    // written the log.
-    let may_be_foreign_log =
-        inputs.recovery_checkpoint.is_none() && inputs.records_lost_after_phy_offset.is_none();
+    // Saved offsets prove that this broker wrote the log, if they match the whole log or at least
+    // its synced part. Without that proof, Apache's broker may have written the log.
+    let offsets_match_log = inputs.recovery_checkpoint.is_some();
+    let offsets_match_synced_part = inputs.records_lost_after_phy_offset.is_some();
+    let may_be_foreign_log = !(offsets_match_log || offsets_match_synced_part);
     let light_queues_end = plan.queue_start.min(plan.committed_end);
     light_queues::catch_up(log, queues, config, light_queues_end, may_be_foreign_log)?;
 
-    // Dispatch the rest of the log, which also finds its end, and remove everything after that end.
+    // Replay the rest of the log. The replay finds the end of the log, and everything after that
+    // end is removed.
     let replay = recovery.replay_log(&plan)?;
     recovery.truncate_after(&replay, &inputs)?;
     recovery.finish(&inputs, &plan, &replay)
@@ -428,9 +440,11 @@ impl Recovery<'_> {
         })
     }
 
-    /// Decides where the replay starts for the queues and for the index, and up to where it may
-    /// dispatch records. Also clears an index that has lost files, and tells the queues what
-    /// content to expect when they are loaded.
+    /// Decides where the replay of the log starts for the queues and for the index, and up to where
+    /// it may dispatch records.
+    ///
+    /// This has two side effects. An index that has lost files is cleared. The queues are told
+    /// which units (queue entries) they must have when they are loaded.
     fn plan_replay(
         &self,
         inputs: &StoreRecoveryInputs,
@@ -452,8 +466,9 @@ impl Recovery<'_> {
             QueueRecoveryStart::ByCheckpoint => start_by_time(self.log, checkpoint)?,
         };
 
-        // The table of queues lists each queue's range of offsets and the index files, as of the
-        // last sync. It is valid only together with the saved offsets.
+        // The table of queues is a file that lists the offset range of each queue and the names of
+        // the index files, as of the last sync. The table is valid only together with the saved
+        // offsets.
         let mut queue_table = if saved_offsets.is_some() {
             let path = self.config.root.join(QUEUE_TABLE);
             queue_table::read(&path).map_err(|e| StoreError::io("read", path, e))?
@@ -461,8 +476,8 @@ impl Recovery<'_> {
             queue_table::QueueTable::default()
         };
 
-        // The index has a start of its own. If it has lost files, clear it first, so that it is
-        // rebuilt from the beginning of the log.
+        // Find where the replay starts for the index. If the index has lost files, clear it first,
+        // so that it is rebuilt from the beginning of the log.
         if let Some(index) = self.index
             && index.has_lost_files(&queue_table.index_file_names, inputs.min_phy_offset)
         {
@@ -474,9 +489,11 @@ impl Recovery<'_> {
             inputs.index_recovery_start(last_indexed_phy_offset, index.is_newest_file_empty())
         });
 
-        // The replay does not repair units below `queue_start`. So tell the queues which units they
-        // must have, and each can notice a loss when it is loaded. That is not needed if the replay
-        // starts before the synced position, because all queues are then rebuilt.
+        // The replay does not repair the units of records before `queue_start`. So tell the queues
+        // which units they must have. Each queue can then detect missing units when it is loaded.
+        //
+        // This is not needed if `queue_start` is before the synced position, because that happens
+        // only when all queues are rebuilt.
         if let Some(offsets) = saved_offsets
             && queue_start >= offsets.dispatch_synced_phy_offset
         {
@@ -490,8 +507,8 @@ impl Recovery<'_> {
             self.queues.set_expected(queue_table.queues);
         }
 
-        // In a Raft log, the replay dispatches only committed entries. The previous process did the
-        // same, so everything that it dispatched is known to be committed, too.
+        // In a Raft log, the replay may dispatch only committed entries. The previous process
+        // obeyed the same rule, so every entry that it dispatched is known to be committed.
         let dispatched_end = saved_offsets.map_or(0, |offsets| offsets.dispatched_phy_offset);
         let committed_end = match self.config.raft_log {
             Some(raft_log) => raft_log.committed_phy_offset.max(dispatched_end),
@@ -543,8 +560,9 @@ impl Recovery<'_> {
         }
     }
 
-    /// Scans the log from the queues' start to its end, and dispatches the committed records.
-    /// Returns where the log ends, and what the scan found on the way.
+    /// Scans the log from `plan.queue_start` to the end of the log, and dispatches the committed
+    /// records to the queues and the index. Returns where the log ends, and what the scan found on
+    /// the way.
     fn replay_log(&self, plan: &ReplayPlan) -> Result<ReplayOutcome, StoreError> {
         let log_start = self.log.min_offset();
         let mut last_dispatched_record = None;
@@ -559,8 +577,8 @@ impl Recovery<'_> {
                 record_count += 1;
                 last_store_timestamp = Some(record.store_timestamp);
 
-                // An entry of a Raft log that may not be committed stays in the log, but enters
-                // neither queues nor index.
+                // In a Raft log, the records from `committed_end` on are not known to be committed.
+                // They stay in the log, but are not dispatched.
                 if position >= plan.committed_end {
                     return Ok(());
                 }
@@ -573,7 +591,8 @@ impl Recovery<'_> {
             },
         )?;
 
-        // Padding after the last entry is not part of a Raft log.
+        // The scan may have continued over padding after the last entry. A Raft log ends before
+        // that padding.
         let end_phy_offset = match self.config.raft_log {
             Some(_) => frame::unpadded_end(self.log, scan_end)?,
             None => scan_end,
@@ -608,9 +627,9 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Truncates the log at the end that the replay found. Removes from queues and index all
-    /// entries for records from the confirm offset on, and from the light queues also those for
-    /// expired records.
+    /// Truncates the log at the end that the replay found. Also truncates the queues and the index
+    /// at the *confirm offset*, which is the end of the committed records. Entries for expired
+    /// records are removed from the light queues.
     fn truncate_after(
         &self,
         replay: &ReplayOutcome,
@@ -618,13 +637,15 @@ impl Recovery<'_> {
     ) -> Result<(), StoreError> {
         let confirm_offset = replay.confirm_offset;
 
-        // Each queue drops its obsolete units when it is loaded. A Raft log without saved offsets
-        // does not wait for that, and truncates all its queues now.
+        // Queue units from the confirm offset on are obsolete. Normally each queue drops them
+        // later, when it is loaded. If the store has a Raft log and no saved offsets, all queues
+        // are truncated at once.
         self.queues.set_obsolete_from(confirm_offset);
         if self.config.raft_log.is_some() && inputs.recovery_checkpoint.is_none() {
             self.queues.truncate_to(confirm_offset)?;
         }
 
+        // Make the index of the light queues end exactly at the confirm offset.
         let light_index = &self.queues.light_queue_index;
         light_index.truncate_to(confirm_offset, inputs.min_phy_offset)?;
         light_index.cover(confirm_offset);
@@ -634,7 +655,8 @@ impl Recovery<'_> {
 
         self.log.truncate(replay.end_phy_offset)?;
 
-        // Add the replay's pending keys to the index first, so that `last_phy` includes them.
+        // The replay may have left keys that are not in the index files yet. Add them first, so
+        // that `last_phy` returns the position of the last record that really is indexed.
         if let Some(index) = self.index {
             ignore_disk_full(index.catch_up())?;
             if index.last_phy().is_some_and(|last| last >= confirm_offset) {
@@ -673,7 +695,8 @@ impl Recovery<'_> {
         )
     }
 
-    /// Decides how much of the saved offsets still holds after the replay, and builds the result.
+    /// Completes the recovery after the replay: decides whether the saved offsets are still valid,
+    /// and builds the result.
     fn finish(
         &self,
         inputs: &StoreRecoveryInputs,
@@ -687,45 +710,50 @@ impl Recovery<'_> {
             None => self.saved_last_record(inputs, replay.end_phy_offset)?,
         };
 
-        // The saved offsets stay valid if none of their data can be missing, the replay began
-        // exactly at them, and the log still reaches them.
+        // The saved offsets stay valid under three conditions: none of the data that they describe
+        // can be missing, the replay began exactly at their dispatched position, and the log still
+        // reaches that position.
         let valid_offsets = inputs.complete_offsets().filter(|offsets| {
             offsets.dispatched_phy_offset == plan.queue_start
                 && offsets.dispatched_phy_offset <= replay.end_phy_offset
         });
         if valid_offsets.is_none() && self.queues.has_unverified_queues() {
-            // The table of queues will be deleted together with the invalid offsets. Load all
-            // queues now, which compares them with the table and rebuilds their missing units, and
-            // sync the result.
+            // Some queues have not been checked against the table of queues yet, and the table will
+            // be deleted together with the invalid offsets. So load all queues now, which checks
+            // them and rebuilds their missing units. Then sync the queues.
             self.queues.load_all()?;
             self.queues.write_dirty(u64::MAX)?;
             self.queues.sync()?;
         }
 
-        // Find up to where queues and index are on disk (a clean stop has synced all that it
-        // dispatched), and up to where the table of queues includes the records.
+        // Find the log position up to which the queues and the index are on disk. A clean stop has
+        // synced everything that was dispatched.
         let saved_offsets = inputs.recovery_checkpoint.as_ref();
         let synced_end = match inputs.complete_offsets() {
             Some(offsets) if inputs.was_clean_shutdown => offsets.dispatched_phy_offset,
             _ => saved_offsets.map_or(0, |offsets| offsets.dispatch_synced_phy_offset),
         };
+
+        // Find the log position up to which the table of queues reflects the records.
         let queue_table_end = valid_offsets.map_or(plan.queue_start, |offsets| {
             offsets.queue_manifest_end_phy_offset
         });
 
-        // In each of the following three cases, the checkpoint's timestamp for the queues is stale.
+        // The checkpoint has a timestamp up to which the queues are on disk. That timestamp is
+        // stale in three cases.
+        //
         // First, queues were missing and have been rebuilt.
         let were_queues_missing =
             inputs.queue_count == 0 || inputs.lacks_queues() || inputs.is_other_log;
 
-        // Second, the checkpoint was written for another log, because a clean stop leaves no record
-        // to dispatch.
+        // Second, the checkpoint was written for another log. A clean stop leaves nothing to
+        // replay, so records in the replay reveal this case.
         let is_checkpoint_wrong =
             inputs.was_clean_shutdown && saved_offsets.is_none() && replay.record_count > 0;
 
-        // Third, the saved offsets are discarded. The next start would then begin at the
-        // checkpoint, which may lie after units that the replay has replaced and that are not on
-        // disk yet.
+        // Third, the saved offsets are discarded, so the next recovery would start at the
+        // checkpoint's timestamp. It could then skip units that this replay has rewritten and that
+        // are not on disk yet.
         let had_offsets = saved_offsets.is_some() || inputs.records_lost_after_phy_offset.is_some();
         let are_offsets_discarded = had_offsets && valid_offsets.is_none();
 
@@ -768,9 +796,12 @@ fn expect_unsynced_units(
     Ok(())
 }
 
-/// Collects what recovery knows before its scan, and checks the saved offsets against the log. They
-/// either match it, describe another log, or describe this log before it lost records that were not
-/// synced. Only offsets that match are included in the result.
+/// Collects what recovery knows before it scans the log, and checks the saved offsets against the
+/// log. The check has three main outcomes:
+///
+/// - The offsets match the log. Only then are they included in the result.
+/// - The offsets describe another log.
+/// - The offsets describe this log, but a power cut has removed records that were not synced.
 fn gather_inputs(
     log: &CommitLogSegments,
     queues: &ConsumeQueueStore,
@@ -781,9 +812,9 @@ fn gather_inputs(
         min_phy_offset: log.min_offset(),
         last_segment_end: log.last_end(),
         was_clean_shutdown,
-        // `count_on_disk` counts the index of the light queues as one queue. If there is no
-        // ordinary queue, report none at all, because that index does not prove that the ordinary
-        // queues were kept.
+        // `count` counts only the ordinary queues, while `count_on_disk` also counts the index of
+        // the light queues as one queue. If there is no ordinary queue, report 0, so that this
+        // index does not hide that the ordinary queues may have been lost.
         queue_count: match queues.count() {
             0 => 0,
             _ => queues.count_on_disk() as u64,
@@ -796,16 +827,16 @@ fn gather_inputs(
 
     // Unsynced data can be lost only if the machine went down while the store was open.
     let is_unsynced_data_intact = was_clean_shutdown || is_same_boot(&saved_offsets.os_boot_id);
-    let names_unexpired_record =
+    let is_last_record_unexpired =
         (log.min_offset()..u64::MAX).contains(&saved_offsets.last_record_phy_offset);
     if offsets_are_valid(log, &saved_offsets)? {
         inputs.is_checkpointed_data_intact = is_unsynced_data_intact;
         inputs.recovery_checkpoint = Some(saved_offsets);
-    } else if (is_unsynced_data_intact && names_unexpired_record)
+    } else if (is_unsynced_data_intact && is_last_record_unexpired)
         || !has_synced_part(log, &saved_offsets)?
     {
-        // A power cut does not explain the mismatch: either there was none, or the log differs even
-        // in its synced part.
+        // Neither a power cut nor retention explains the mismatch. Either the last record that the
+        // offsets name should still exist, or the log differs even in its synced part.
         inputs.is_other_log = true;
     } else if is_valid_scan_start(log, saved_offsets.dispatch_synced_phy_offset)? {
         // A power cut removed the newest records. The replay can start where the synced part ends.

@@ -538,22 +538,24 @@ impl MessageStore {
         let is_raft_log = raft_frame_index.is_some();
         let usable_ram_bytes = crate::fs::platform::memory_bytes(config.process_memory_limit_bytes);
 
-        // The ring must hold several messages of the maximum size, whatever is configured.
-        let ring_bytes = config
+        // The ring buffer of the tail cache must hold several messages of the maximum size, even if
+        // `tail_cache_bytes` is smaller.
+        let tail_cache_bytes = config
             .tail_cache_bytes
             .max(4 * (config.max_message_size + record::RECORD_OVERHEAD) + CHUNK);
-        let (tail_cache, tail_cache_writer) = CommitLogTailCache::new(ring_bytes, log_end);
+        let (tail_cache, tail_cache_writer) = CommitLogTailCache::new(tail_cache_bytes, log_end);
         let segment_end_phy_offset = log_end - log_end % log.segment_size() + log.segment_size();
 
         let boot_timestamp = clock.now_ms();
 
-        // The starting point for the next saved offsets. The count, the indexed position and the
-        // fingerprints are placeholders, which the dispatch thread fills in before it saves them.
+        // The dispatch thread updates this checkpoint and saves it periodically. `queue_count`,
+        // `last_indexed_phy_offset` and the two fingerprints are placeholders, which that thread
+        // fills in before saving.
         let recovery_checkpoint = CrashRecoveryCheckpoint {
             checkpoint,
             os_boot_id: boot_id(),
-            // Differs from every real position, so that the dispatch thread's first round sees a
-            // change and saves the offsets.
+            // This value differs from every real position, so that the dispatch thread sees a
+            // change in its first round and saves the checkpoint.
             dispatched_phy_offset: u64::MAX,
             dispatch_synced_phy_offset: recovery_result.dispatch_synced_phy_offset,
             last_record_phy_offset,
@@ -590,8 +592,8 @@ impl MessageStore {
             requested_confirm_offset: AtomicU64::new(confirm_offset),
             last_dispatch_limit_phy_offset: AtomicU64::new(0),
 
-            // A member of a dledger group starts as a follower, which dispatches by reading its
-            // log.
+            // A member of a dledger group starts as a follower, which dispatches records by reading
+            // them back from its log. `u64::MAX` means that nothing is read back.
             reput_from_offset: AtomicU64::new(if is_raft_log {
                 confirm_offset
             } else {
@@ -627,7 +629,8 @@ impl MessageStore {
             disk_usage_error_logger: ReadErrorLogger::default(),
             is_write_postponed: AtomicBool::new(false),
 
-            // Retention. A Raft log keeps all segments until their entries are known to be final.
+            // Retention. In a Raft log, no segment may be deleted until its entries are known to be
+            // final. Other logs have no such limit.
             deletable_below_phy_offset: AtomicU64::new(if is_raft_log { 0 } else { u64::MAX }),
             is_manual_cleanup_requested: AtomicBool::new(false),
             since_last_cleanup: Mutex::new(None),
@@ -668,44 +671,47 @@ impl MessageStore {
         }
     }
 
-    /// Starts the five background threads. Each is given by its name, the signal that wakes it, the
-    /// longest time for which it sleeps, and the work of one round.
+    /// Starts the store's five background threads.
+    ///
+    /// The arguments of `spawn_thread` are the thread's name, the signal that wakes the thread, the
+    /// longest time that the thread sleeps, and the function that it runs after each wakeup.
     fn start_threads(self: &Arc<Self>) -> Result<(), StoreError> {
         let flush_interval = self.config.flush_interval.max(Duration::from_millis(1));
 
         self.spawn_thread(
             "store-write",
-            |s| &s.write,
+            |signals| &signals.write,
             Duration::from_secs(1),
             |store| {
-                store.drive_rounds(usize::MAX);
+                let unlimited_rounds = usize::MAX;
+                store.drive_rounds(unlimited_rounds);
             },
         )?;
 
         self.spawn_thread(
             "store-flush",
-            |s| &s.flush,
+            |signals| &signals.flush,
             flush_interval,
             MessageStore::flush_round,
         )?;
 
         self.spawn_thread(
             "store-dispatch",
-            |s| &s.dispatch,
+            |signals| &signals.dispatch,
             OFFSETS_INTERVAL,
             MessageStore::dispatch_round,
         )?;
 
         self.spawn_thread(
             "store-prepare",
-            |s| &s.preallocate,
+            |signals| &signals.preallocate,
             Duration::from_secs(1),
             MessageStore::prepare_round,
         )?;
 
         self.spawn_thread(
             "store-clean",
-            |s| &s.clean,
+            |signals| &signals.clean,
             self.config
                 .clean_resource_interval
                 .min(Duration::from_secs(1)),
@@ -1113,14 +1119,17 @@ impl MessageStore {
         self.set_queue_end(topic, queue_id, position, end)
     }
 
-    /// Makes a queue continue at the offset `end`, where it ended in another store when the log had
-    /// reached `position`. The queue is restarted, empty, at `end` in two cases:
+    /// Aligns the end of a queue with the same queue in another store. In the other store, the
+    /// queue ended at the offset `end` when the log had reached `position`.
     ///
-    /// - It ends after `end`, so it belongs to a topic that was deleted.
-    /// - It is empty and ends before `end`, so it has missed messages that have expired.
+    /// The local queue is emptied and restarted at `end` in two cases:
     ///
-    /// Nothing happens if the queue has a record at or after `position`, or one that waits for
-    /// dispatch, because such a record already determines the queue's offsets.
+    /// - The local queue ends after `end`. Its entries then belong to a topic that was deleted.
+    /// - The local queue is empty and ends before `end`. It has then missed messages that have
+    ///   since expired.
+    ///
+    /// The local queue is left unchanged if it has a record at or after `position`, or a record
+    /// that waits for dispatch. Such a record already determines the queue's offsets.
     ///
     /// # Errors
     ///
@@ -1137,7 +1146,7 @@ impl MessageStore {
         }
 
         let queue = self.queue(topic, queue_id)?;
-        let is_outdated = || -> Result<bool, StoreError> {
+        let needs_restart = || -> Result<bool, StoreError> {
             let max_offset = queue.max_offset();
             let is_too_long = max_offset > end;
             let is_short_and_empty = max_offset < end && queue.min_offset() == max_offset;
@@ -1146,11 +1155,12 @@ impl MessageStore {
                 && !has_pending_appends()
                 && !self.queues.has_record_from(&queue, position)?)
         };
-        if !is_outdated()? {
+        if !needs_restart()? {
             return Ok(());
         }
 
-        // The restart removes the queue's files, which recovery must not report as lost.
+        // Restarting the queue removes its files. Update the checkpoint first, so that recovery
+        // after a crash does not report these files as lost.
         let mut checkpoint = self.checkpoint.lock();
         if queue.has_files() {
             self.expect_no_queues(&mut checkpoint)?;
@@ -1160,14 +1170,17 @@ impl MessageStore {
         let result = {
             let _writer = self.writer.lock();
             let _append = self.append_state.lock();
-            match is_outdated() {
+            match needs_restart() {
                 Ok(true) => self.queues.restart_queue(&queue, end),
-                other => other.map(drop),
+                Ok(false) => Ok(()),
+                Err(error) => Err(error),
             }
         };
 
-        // While we held the writer lock, other threads left their records for us to write.
         drop(checkpoint);
+
+        // A thread that finds the writer lock taken leaves its records for the lock's holder to write.
+        // This thread held that lock above, so write any such records now.
         self.drive();
         result
     }
@@ -1349,8 +1362,8 @@ pub(crate) fn lock(root: &std::path::Path) -> Result<StoreDirLock, StoreError> {
         .open(&path)
         .map_err(|e| StoreError::io("open", &path, e))?;
 
-    // `flock` keeps out a second store in the same process, `fcntl_lock` a Java broker
-    // (`FileChannel.tryLock`).
+    // Take two kinds of lock. `flock` excludes a second store in the same process. `fcntl_lock`
+    // excludes a Java broker, which uses `FileChannel.tryLock`.
     for result in [
         rustix::fs::flock(&file, NonBlockingLockExclusive),
         rustix::fs::fcntl_lock(&file, NonBlockingLockExclusive),
@@ -1364,7 +1377,7 @@ pub(crate) fn lock(root: &std::path::Path) -> Result<StoreDirLock, StoreError> {
         }
     }
 
-    // Apache's broker writes the same word into the file.
+    // Apache's broker also writes the word "lock" into this file.
     file.write_all(b"lock")
         .map_err(|e| StoreError::io("write", &path, e))?;
     Ok(StoreDirLock { files: vec![file] })

@@ -137,40 +137,46 @@ impl TimerIndexEntry {
         })
     }
 
-    /// Returns the entry for a record and, if the record is a copy that this broker made, a second
-    /// entry that marks the original as replaced. Returns `None` unless the bytes are a record of
-    /// the timer topic with a due time.
+    /// Creates the index entries for a record of the timer topic. Returns `None` if `bytes` are not
+    /// such a record, or if the record has no due time.
+    ///
+    /// The first entry stands for the record itself. A waiting message can be *rolled*, that is,
+    /// copied to the end of the log. If this broker made the record as such a copy, a second entry
+    /// marks the original record as replaced.
     pub fn from_record(bytes: &[u8]) -> Option<(Self, Option<Self>)> {
-        let record = StoredRecord::parse(bytes, false).filter(|r| r.topic == TIMER_TOPIC)?;
-        let number = |name: &str| record.property(name)?.parse::<i64>().ok();
-        let replaced_position =
-            number(TIMER_ROLLED_FROM).and_then(|position| u64::try_from(position).ok());
-        let due_ms = number(TIMER_OUT_MS)?;
+        let check_crc = false;
+        let record =
+            StoredRecord::parse(bytes, check_crc).filter(|record| record.topic == TIMER_TOPIC)?;
+        let numeric_property = |name: &str| record.property(name)?.parse::<i64>().ok();
+        let original_position =
+            numeric_property(TIMER_ROLLED_FROM).and_then(|position| u64::try_from(position).ok());
+        let due_ms = numeric_property(TIMER_OUT_MS)?;
 
-        // Only this broker's copies name their original. A record that has a roll count without an
-        // original is therefore a copy that Apache's broker made.
+        // Only the copies that this broker makes have the original's position. So a record with a
+        // roll count but without that position is a copy that Apache's broker made, which has the
+        // kind `Rolled`.
         let kind = if record.property(TIMER_DEL_UNIQKEY).is_some() {
             TimerRecordKind::Delete
-        } else if replaced_position.is_none() && number(TIMER_ROLL_TIMES).is_some() {
+        } else if original_position.is_none() && numeric_property(TIMER_ROLL_TIMES).is_some() {
             TimerRecordKind::Rolled
         } else {
             TimerRecordKind::Message
         };
 
-        let unit = Self {
+        let entry = Self {
             due_ms,
             phy_offset: record.phy_offset,
             size: record.size as u32,
             topic_hash: java_hash(0, &record.property("REAL_TOPIC").unwrap_or_default()),
             kind,
         };
-        let replaced_unit = replaced_position.map(|phy_offset| Self {
+        let replaced_entry = original_position.map(|phy_offset| Self {
             phy_offset,
             size: 0,
             kind: TimerRecordKind::Replaced,
-            ..unit
+            ..entry
         });
-        Some((unit, replaced_unit))
+        Some((entry, replaced_entry))
     }
 }
 
@@ -267,9 +273,10 @@ fn keep_newest(newest: &mut Option<TimerIndexEntry>, unit: &TimerIndexEntry) {
 }
 
 impl TimerIndex {
-    /// Opens the index in `dir`, and counts the waiting messages of each file. Messages that are
-    /// due before `from_ms` are already delivered, so files that have only such messages are
-    /// deleted.
+    /// Opens the timer index in `dir`, and counts the waiting messages in each of its files.
+    ///
+    /// Messages that are due before `from_ms` have already been delivered. Files that contain only
+    /// such messages are deleted.
     ///
     /// # Errors
     ///
@@ -285,10 +292,11 @@ impl TimerIndex {
             dir,
         };
 
-        let mut newest = None;
-        for base in numbered_files(&index.dir)? {
-            // Each file is named after the start of its period. Ignore files with other numbers.
-            let period_start = i64::try_from(base).unwrap_or(i64::MAX);
+        let mut newest_of_all_files = None;
+        for file_number in numbered_files(&index.dir)? {
+            // Each file covers one period of due times, and is named after the start of that
+            // period. Ignore a file whose number is not the start of a period.
+            let period_start = i64::try_from(file_number).unwrap_or(i64::MAX);
             if period_start != period_start_of(period_start) {
                 continue;
             }
@@ -298,15 +306,16 @@ impl TimerIndex {
             }
 
             let mut period_file = TimerIndexPeriodFile {
-                // An incomplete unit at the end will be overwritten.
+                // `UNIT` is the size of an entry. An incomplete entry at the end is not counted,
+                // and will be overwritten.
                 entry_count: fs::metadata(index.path(period_start))?.len() / UNIT as u64,
                 ..TimerIndexPeriodFile::default()
             };
-            index.read(period_start, period_file.entry_count, |unit| {
-                keep_newest(&mut newest, &unit);
-                keep_newest(&mut period_file.newest, &unit);
-                if unit.due_ms >= from_ms {
-                    period_file.count(unit.topic_hash, unit.kind.pending_delta());
+            index.read(period_start, period_file.entry_count, |entry| {
+                keep_newest(&mut newest_of_all_files, &entry);
+                keep_newest(&mut period_file.newest, &entry);
+                if entry.due_ms >= from_ms {
+                    period_file.count(entry.topic_hash, entry.kind.pending_delta());
                 }
             })?;
             index
@@ -314,7 +323,7 @@ impl TimerIndex {
                 .insert(period_start, period_file);
         }
 
-        index.last_appended_entry = newest;
+        index.last_appended_entry = newest_of_all_files;
         Ok(index)
     }
 
@@ -343,11 +352,12 @@ impl TimerIndex {
         self.dir.join(file_name(period_start.unsigned_abs()))
     }
 
-    /// Calls `visit` with each intact unit among the first `unit_count` of a period's file.
+    /// Calls `visit` with each intact entry among the first `entry_count` entries in the file of a
+    /// period. Damaged entries are skipped.
     fn read(
         &self,
         period_start: i64,
-        unit_count: u64,
+        entry_count: u64,
         mut visit: impl FnMut(TimerIndexEntry),
     ) -> io::Result<()> {
         let path = self.path(period_start);
@@ -357,28 +367,30 @@ impl TimerIndex {
             Err(e) => return Err(e),
         };
 
-        let mut buffer = vec![0; UNIT * READ_UNITS.min(unit_count as usize)];
-        let mut next_unit = 0;
+        // Read the file in blocks of up to `READ_UNITS` entries. `UNIT` is the size of an entry.
+        let mut buffer = vec![0; UNIT * READ_UNITS.min(entry_count as usize)];
+        let mut next_entry = 0;
         let mut damaged_count = 0;
-        while next_unit < unit_count {
-            let len = UNIT * READ_UNITS.min((unit_count - next_unit) as usize);
-            let read_len = read_full_at(&file, &mut buffer[..len], next_unit * UNIT as u64)?;
+        while next_entry < entry_count {
+            let wanted_len = UNIT * READ_UNITS.min((entry_count - next_entry) as usize);
+            let read_len =
+                read_full_at(&file, &mut buffer[..wanted_len], next_entry * UNIT as u64)?;
             if read_len < UNIT {
                 break;
             }
 
             for bytes in buffer[..read_len].chunks_exact(UNIT) {
                 match TimerIndexEntry::decode(bytes) {
-                    Some(unit) => visit(unit),
+                    Some(entry) => visit(entry),
                     None => damaged_count += 1,
                 }
             }
-            next_unit += (read_len / UNIT) as u64;
+            next_entry += (read_len / UNIT) as u64;
         }
 
         if damaged_count > 0 {
-            // The damage is repaired when the records after the last synced progress are added
-            // again.
+            // No repair is needed here. After a crash, all records since the last synced delivery
+            // progress are added to the index again, which restores the damaged entries.
             tracing::warn!(path = %path.display(), damaged = damaged_count, "units of the timer index were not on disk");
         }
         Ok(())
@@ -406,16 +418,17 @@ impl TimerIndex {
         Ok(())
     }
 
-    /// Appends units to the file of their period, and to memory if that period is loaded.
+    /// Appends entries to the file of the period that begins at `period_start`. If that period is
+    /// loaded, also adds the entries to memory.
     fn append_to_period(
         &mut self,
         period_start: i64,
-        units: &[&TimerIndexEntry],
+        entries: &[&TimerIndexEntry],
     ) -> io::Result<()> {
-        // Write after the last complete unit, which overwrites an incomplete one at the end of the
-        // file.
-        let bytes: Vec<u8> = units.iter().flat_map(|unit| unit.encode()).collect();
-        let entry_count = self
+        // Write directly after the last complete entry (`UNIT` is the size of an entry). This
+        // overwrites an incomplete entry at the end of the file.
+        let bytes: Vec<u8> = entries.iter().flat_map(|entry| entry.encode()).collect();
+        let stored_count = self
             .files_by_period_start_ms
             .get(&period_start)
             .map_or(0, |period_file| period_file.entry_count);
@@ -424,45 +437,53 @@ impl TimerIndex {
             .create(true)
             .truncate(false)
             .open(self.path(period_start))?
-            .write_all_at(&bytes, entry_count * UNIT as u64)?;
+            .write_all_at(&bytes, stored_count * UNIT as u64)?;
 
-        // Update the file's counts. A period that is already loaded is not read again, so its new
-        // units must also be added to memory.
+        // Update the counts that are kept for the file.
         let period_file = self
             .files_by_period_start_ms
             .entry(period_start)
             .or_default();
-        period_file.entry_count += units.len() as u64;
+        period_file.entry_count += entries.len() as u64;
         period_file.needs_fsync = true;
 
-        for &unit in units {
-            keep_newest(&mut self.last_appended_entry, unit);
-            keep_newest(&mut period_file.newest, unit);
-            period_file.count(unit.topic_hash, unit.kind.pending_delta());
+        for &entry in entries {
+            keep_newest(&mut self.last_appended_entry, entry);
+            keep_newest(&mut period_file.newest, entry);
+            period_file.count(entry.topic_hash, entry.kind.pending_delta());
+
+            // The file of a loaded period is not read again, so add the entry to memory too.
             if period_start < self.loaded_until_ms {
-                let slot = self
+                let entries_at_due_time = self
                     .loaded_entries_by_due_ms
-                    .entry(unit.due_ms)
+                    .entry(entry.due_ms)
                     .or_default();
-                slot.push(CompactTimerIndexEntry::new(unit));
+                entries_at_due_time.push(CompactTimerIndexEntry::new(entry));
             }
         }
         Ok(())
     }
 
-    /// Removes from `units` those that the file of this period already has, so that they are not
-    /// counted twice. Comparing positions is not enough, because a power cut may have damaged a
-    /// unit before the newest one.
+    /// Removes from `new_entries` the entries that the file of this period already has, so that no
+    /// message is counted twice.
+    ///
+    /// It is not enough to drop all entries up to the file's newest log position. A power cut may
+    /// have damaged an earlier entry in the file, and that entry must be added again.
     fn remove_duplicates(
         &mut self,
         period_start: i64,
-        units: &mut Vec<&TimerIndexEntry>,
+        new_entries: &mut Vec<&TimerIndexEntry>,
     ) -> io::Result<()> {
-        // Find the range of log positions that the new units cover. A unit of the kind `Replaced`
-        // has the position of an older record, and is left out. Without a range or a file, there is
-        // nothing to do.
-        let is_record = |unit: &TimerIndexEntry| unit.kind != TimerRecordKind::Replaced;
-        let positions = || units.iter().filter(|u| is_record(u)).map(|u| u.phy_offset);
+        // Find the range of log positions that the new entries cover. A `Replaced` entry is left
+        // out, because it has no record of its own and holds the position of an older record. If
+        // there is no such range or no file, there are no duplicates.
+        let has_own_record = |entry: &TimerIndexEntry| entry.kind != TimerRecordKind::Replaced;
+        let positions = || {
+            new_entries
+                .iter()
+                .filter(|entry| has_own_record(entry))
+                .map(|entry| entry.phy_offset)
+        };
         let (Some(first_position), Some(last_position), Some(period_file)) = (
             positions().min(),
             positions().max(),
@@ -471,36 +492,38 @@ impl TimerIndex {
             return Ok(());
         };
 
-        // There can be duplicates only if the file has a unit at or after the first new position.
+        // Take the cache that the previous call may have left (see the end of this function).
         let cache = period_file.unrepeated_entries.take();
         let entry_count = period_file.entry_count;
-        let Some(newest) = period_file
+
+        // There can be duplicates only if the file has an entry at or after `first_position`.
+        let Some(newest_stored) = period_file
             .newest
-            .filter(|newest| first_position <= newest.phy_offset)
+            .filter(|newest_stored| first_position <= newest_stored.phy_offset)
         else {
             return Ok(());
         };
 
-        // Collect the stored units that the new ones could repeat: from the previous call's cache
-        // if it begins early enough, and otherwise from the file.
-        let mut stored_units = HashSet::new();
+        // Collect the stored entries that the new entries could duplicate. Use the cache if it
+        // covers `first_position`, and otherwise read the file.
+        let mut stored_entries = HashSet::new();
         match cache {
-            Some((cached_from, cached_units)) if cached_from <= first_position => {
-                stored_units = cached_units
+            Some((cached_from, cached_entries)) if cached_from <= first_position => {
+                stored_entries = cached_entries
             }
-            _ => self.read(period_start, entry_count, |unit| {
-                if unit.phy_offset >= first_position || !is_record(&unit) {
-                    stored_units.insert(unit);
+            _ => self.read(period_start, entry_count, |entry| {
+                if entry.phy_offset >= first_position || !has_own_record(&entry) {
+                    stored_entries.insert(entry);
                 }
             })?,
         }
-        units.retain(|unit| !stored_units.remove(*unit));
+        new_entries.retain(|entry| !stored_entries.remove(*entry));
 
-        // If the file has units past the new ones, the next call can bring more duplicates. Cache
-        // the remaining stored units for it, so that it need not read the file again.
+        // If the file has entries beyond `last_position`, the next call can bring more duplicates.
+        // Cache the remaining stored entries, so that the next call need not read the file again.
         if let Some(period_file) = self.files_by_period_start_ms.get_mut(&period_start) {
-            period_file.unrepeated_entries =
-                (last_position < newest.phy_offset).then_some((last_position + 1, stored_units));
+            period_file.unrepeated_entries = (last_position < newest_stored.phy_offset)
+                .then_some((last_position + 1, stored_entries));
         }
         Ok(())
     }
@@ -586,9 +609,10 @@ impl TimerIndex {
         }
     }
 
-    /// Loads the undelivered units of the next file into memory, unless its period begins after
-    /// `until`. Returns whether it loaded a file.
-    fn load_next(&mut self, until: i64) -> io::Result<bool> {
+    /// Finds the earliest period whose file is not loaded yet, and loads its undelivered entries
+    /// into memory. Does nothing if that period begins after `until_ms`. Returns whether it loaded
+    /// a file.
+    fn load_next(&mut self, until_ms: i64) -> io::Result<bool> {
         let Some((&period_start, period_file)) = self
             .files_by_period_start_ms
             .range(self.loaded_until_ms..)
@@ -596,26 +620,26 @@ impl TimerIndex {
         else {
             return Ok(false);
         };
-        if period_start > until {
+        if period_start > until_ms {
             return Ok(false);
         }
 
-        // Collect the units separately, so that a failed read leaves the index unchanged.
+        // Collect the entries in a temporary map, so that a failed read leaves the index unchanged.
         let mut entries_by_due: BTreeMap<i64, Vec<CompactTimerIndexEntry>> = BTreeMap::new();
-        self.read(period_start, period_file.entry_count, |unit| {
-            if unit.due_ms >= self.delivered_until_ms {
+        self.read(period_start, period_file.entry_count, |entry| {
+            if entry.due_ms >= self.delivered_until_ms {
                 entries_by_due
-                    .entry(unit.due_ms)
+                    .entry(entry.due_ms)
                     .or_default()
-                    .push(CompactTimerIndexEntry::new(&unit));
+                    .push(CompactTimerIndexEntry::new(&entry));
             }
         })?;
 
-        for (due, units) in entries_by_due {
+        for (due_ms, entries) in entries_by_due {
             self.loaded_entries_by_due_ms
-                .entry(due)
+                .entry(due_ms)
                 .or_default()
-                .extend(units);
+                .extend(entries);
         }
         self.loaded_until_ms = period_start.saturating_add(PERIOD_MS);
         Ok(true)

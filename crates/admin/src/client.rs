@@ -134,11 +134,13 @@ impl AdminClient {
         self.hedge(call, &[SYSTEM_ERROR, SYSTEM_BUSY]).await
     }
 
-    /// Calls the name servers in turn, with hedging as in gRPC (gRFC A6): the next call begins when
-    /// one fails, or after [`HEDGING_DELAY`], while the earlier calls keep running.
+    /// Calls the name servers in turn, with hedging as in gRPC (gRFC A6). The next call begins when
+    /// a call fails, or when no call has finished within [`HEDGING_DELAY`]. Earlier calls keep
+    /// running.
     ///
-    /// The first response is the result, unless it has one of the `non_fatal_codes`. If no name
-    /// server gives such a result, the last error is returned.
+    /// The first success or fatal error is the result. An error response is fatal unless it has one
+    /// of the `non_fatal_codes`. If all calls end with non-fatal errors, the last error is
+    /// returned.
     pub(crate) async fn hedge<T, F: Future<Output = Result<T>>>(
         &self,
         call: impl Fn(String) -> F,
@@ -147,7 +149,8 @@ impl AdminClient {
         let mut addresses = self.name_server_addresses().await?.into_iter();
         let mut calls = FuturesUnordered::new();
         let mut last_error = AdminError::NoNameServer;
-        // An error without a code means that the server gave no usable response.
+        // An error without a response code means that the server gave no usable response. Such an
+        // error is not fatal either, because another server may respond.
         let is_non_fatal = |error: &AdminError| {
             error
                 .code()
@@ -158,6 +161,7 @@ impl AdminClient {
             // Start the call to the next name server, if there is one left.
             calls.extend(addresses.next().map(|address| call(address.to_string())));
             let Ok(finished) = tokio::time::timeout(HEDGING_DELAY, calls.next()).await else {
+                // No call has finished in time, so start another call.
                 continue;
             };
 
@@ -240,8 +244,8 @@ impl AdminClient {
         header(address, &response)
     }
 
-    /// Reads a whole table page by page, and returns its version and its rows by name. Returns
-    /// `None` if the table still has the version `known_version`.
+    /// Reads one of a broker's metadata tables page by page, and returns the table's version and
+    /// its rows by name. Returns `None` if the table still has the version `known_version`.
     ///
     /// `split_page` extracts the version and the rows from the body of a response. A broker without
     /// paging sends the whole table in one response. If the table changes between two pages, the
@@ -255,7 +259,8 @@ impl AdminClient {
     ) -> Result<Option<(DataVersion, BTreeMap<String, T>)>> {
         let mut pages = MetadataPageAssembler::default();
         let mut start_index = 0;
-        // One row is enough to find out whether the version has changed.
+        // If the caller knows a version, ask for only one row at first. That is enough to find out
+        // whether the version has changed.
         let mut page_size = if known_version.is_some() {
             1
         } else {
@@ -263,7 +268,8 @@ impl AdminClient {
         };
 
         loop {
-            // The request names the version of the pages so far, which is empty for the first page.
+            // The request names the table version of the pages that were read so far. In the
+            // request for the first page, that field is empty.
             let version_json = pages
                 .version()
                 .and_then(|version| serde_json::to_string(version).ok());

@@ -170,19 +170,21 @@ fn newest_copy<'a>(
         .max_by_key(|(_, copy)| store_order(copy))
 }
 
-/// Determines what a group has done with a message, and where its newest copy is if it has failed.
+/// Determines what a consumer group has done with a message. If the group has failed to consume the
+/// message, also returns the location of its newest copy (a retry or a dead letter).
 ///
 /// `broker_name` is the broker that stores the message. `members` are the group's connections and
 /// `stats` are its offsets on that broker; each is `None` if the broker has not reported it.
 ///
-/// `stats` must have been read before `failed`. A copy is stored before the committed offset passes
-/// its message, so in this order a failed message cannot appear to be consumed.
+/// `stats` must have been read before `failed_copies`. The broker stores the copy of a failed
+/// message before the committed offset moves past that message. With this order of reads, a failed
+/// message therefore cannot appear to be consumed.
 fn consumption_state(
     broker_name: &str,
     message: &MessageExt,
     members: Option<&ConsumerConnection>,
     stats: Option<&ConsumeStats>,
-    failed: &FailedCopies,
+    failed_copies: &FailedCopies,
 ) -> (MessageConsumptionState, Option<MessageCopyLocation>) {
     use MessageConsumptionState as State;
 
@@ -195,12 +197,12 @@ fn consumption_state(
     };
 
     // If the message has failed, its newest copy determines the state.
-    if let Some((holder, copy)) = newest_copy(broker_name, message, failed) {
+    if let Some((copy_broker, copy)) = newest_copy(broker_name, message, failed_copies) {
         let state = if copy.topic.starts_with(DLQ_GROUP_TOPIC_PREFIX) {
             State::DeadLetter
         } else if !is_committed(copy) {
             State::Retrying
-        } else if failed.is_complete {
+        } else if failed_copies.is_complete {
             State::ConsumedAfterRetry
         } else {
             // This retry may have failed too, and the search may have missed the next copy.
@@ -208,7 +210,7 @@ fn consumption_state(
         };
         let location = MessageCopyLocation {
             topic: copy.topic.clone(),
-            broker: holder.clone(),
+            broker: copy_broker.clone(),
             queue_id: copy.queue_id,
             queue_offset: copy.queue_offset,
             reconsume_times: copy.reconsume_times,
@@ -229,10 +231,10 @@ fn consumption_state(
     } else if is_filtered(message, members) == Some(true) {
         State::Filtered
     } else if is_committed(message) {
-        // The offset also passes messages that have failed or were filtered out. The message counts
-        // as consumed only if both can be ruled out.
+        // The committed offset also moves past messages that have failed or were filtered out. The
+        // message counts as consumed only if both cases can be ruled out.
         let is_filter_known = is_filtered(message, members).is_some();
-        if failed.is_complete && is_filter_known {
+        if failed_copies.is_complete && is_filter_known {
             State::Consumed
         } else {
             State::Committed
@@ -249,11 +251,14 @@ fn consumption_state(
 }
 
 impl AdminClient {
-    /// Returns what the first 50 consumer groups of a message's topic have done with the message.
+    /// Returns what each consumer group of a message's topic has done with the message. At most
+    /// `MAX_GROUPS` groups are examined.
     ///
     /// `broker_name` is the name of the broker group that stores the message, and `address` is the
-    /// address of its master. The call fails only if the groups cannot be listed. Any other missing
-    /// information makes a state less definite.
+    /// address of its master.
+    ///
+    /// The call fails only if the consumer groups cannot be listed. If any other request fails, the
+    /// group's state is reported less precisely, for example as `Committed` instead of `Consumed`.
     pub async fn message_consumption(
         &self,
         broker_name: &str,
@@ -265,8 +270,10 @@ impl AdminClient {
             self.copies_in(address, &message.topic, message),
         )
         .await;
-        // Looking up the message itself tests the index. If that lookup finds nothing, because the
-        // message has no unique key or the broker has no index, a search would miss the copies too.
+        // The retries and dead letters of a message are copies of it, which are found through the
+        // broker's index. Test the index by looking up the message itself. That lookup finds
+        // nothing if the message has no unique key or the broker has no index, and the copies
+        // cannot be found then either.
         let is_indexed = index_lookup.is_ok_and(|messages| !messages.is_empty());
 
         let describe_consumption = |group: String| async move {
@@ -278,23 +285,23 @@ impl AdminClient {
             let stats = stats.ok();
             let members = members.ok().flatten();
 
-            let mut failed = self
+            let mut failed_copies = self
                 .failed_copies(broker_name, address, &group, message, stats.as_ref())
                 .await;
-            failed.is_complete &= is_indexed;
+            failed_copies.is_complete &= is_indexed;
 
-            let (state, copy) = consumption_state(
+            let (state, newest_copy_location) = consumption_state(
                 broker_name,
                 message,
                 members.as_ref(),
                 stats.as_ref(),
-                &failed,
+                &failed_copies,
             );
             MessageConsumption {
                 group,
                 state,
                 text: state.text(),
-                copy,
+                copy: newest_copy_location,
             }
         };
 
@@ -340,8 +347,8 @@ impl AdminClient {
         Ok(copies)
     }
 
-    /// Searches for the retries and dead letters that `group` has made of `message`. A query that
-    /// fails marks the result as incomplete.
+    /// Searches for the copies of `message` that were stored because `group` failed to consume it:
+    /// its retries and dead letters. If a query fails, the result is marked as incomplete.
     ///
     /// `broker_name` and `address` identify the broker that stores the message. `stats` are the
     /// group's offsets on that broker, which reveal its retry topics.
@@ -356,8 +363,8 @@ impl AdminClient {
         let pull_retry_topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
         let dead_letter_topic = format!("{DLQ_GROUP_TOPIC_PREFIX}{group}");
 
-        // A group that uses pop has a retry topic for each of its topics, so collect every retry
-        // topic in which the group has offsets.
+        // A group that uses pop has a separate retry topic for each topic that it consumes. So
+        // collect every retry topic in which the group has offsets.
         let mut retry_topics: BTreeSet<String> = stats
             .into_iter()
             .flat_map(|stats| stats.offset_table.keys())
@@ -366,8 +373,8 @@ impl AdminClient {
         retry_topics.retain(|topic| topic.starts_with(RETRY_GROUP_TOPIC_PREFIX));
         retry_topics.insert(pull_retry_topic.clone());
 
-        // Retries stay on the message's broker: in a retry topic, or in the schedule topic until
-        // they are due.
+        // Retries stay on the message's broker. They are in a retry topic, or in the schedule topic
+        // while they are not due yet.
         let mut retry_queries = Vec::new();
         for topic in &retry_topics {
             retry_queries.push(self.copies_in(address, topic, message));
@@ -381,14 +388,15 @@ impl AdminClient {
 
         let mut is_complete = dead_letter_route.is_ok();
         if let Ok(copies) = &mut scheduled {
-            // The schedule topic holds the retries of all groups. If the query has reached its
-            // limit, this group's copies may be among those that were cut off.
+            // The schedule topic holds the retries of all groups. If the query has returned the
+            // maximum number of copies, this group's copies may have been cut off.
             is_complete &= copies.len() < MAX_COPIES.into();
             copies.retain(|copy| {
                 copy.properties.get(property::REAL_TOPIC) == Some(&pull_retry_topic)
             });
         }
 
+        // Pair each response with the name of the broker that has sent it.
         let mut responses: Vec<_> = retries
             .into_iter()
             .chain([scheduled])
@@ -398,25 +406,26 @@ impl AdminClient {
         // Query every broker of the dead-letter topic, because ordered consumers may send a dead
         // letter to any of them. Add the message's own broker, because a new dead-letter topic may
         // have no route yet.
-        let mut holders = route_brokers(&dead_letter_route.ok().flatten().unwrap_or_default());
-        holders.insert(broker_name.to_owned(), address.to_owned());
+        let mut dead_letter_brokers =
+            route_brokers(&dead_letter_route.ok().flatten().unwrap_or_default());
+        dead_letter_brokers.insert(broker_name.to_owned(), address.to_owned());
         let short_timeout_client = self.clone().with_timeout(DEAD_LETTER_TIMEOUT);
         let mut dead_letter_queries = Vec::new();
-        for holder_address in holders.values() {
+        for broker_address in dead_letter_brokers.values() {
             dead_letter_queries.push(short_timeout_client.copies_in(
-                holder_address,
+                broker_address,
                 &dead_letter_topic,
                 message,
             ));
         }
         let dead_letters = join_all(dead_letter_queries).await;
-        responses.extend(holders.into_keys().zip(dead_letters));
+        responses.extend(dead_letter_brokers.into_keys().zip(dead_letters));
 
         let mut copies = Vec::new();
-        for (holder, response) in responses {
+        for (responding_broker, response) in responses {
             is_complete &= response.is_ok();
             let messages = response.unwrap_or_default().into_iter();
-            copies.extend(messages.map(|copy| (holder.clone(), copy)));
+            copies.extend(messages.map(|copy| (responding_broker.clone(), copy)));
         }
         FailedCopies {
             copies,

@@ -55,34 +55,37 @@ impl AdminClient {
         Ok(())
     }
 
-    /// Copies consumer groups with their settings from one broker to another.
+    /// Copies the consumer groups named in `group_names`, with their settings, from one broker to
+    /// another. A group that the source broker lacks is skipped.
     pub async fn copy_subscription_groups(
         &self,
-        from: &str,
-        to: &str,
-        groups: &BTreeSet<String>,
+        source_broker: &str,
+        target_broker: &str,
+        group_names: &BTreeSet<String>,
     ) -> Result<()> {
-        if groups.is_empty() {
+        if group_names.is_empty() {
             return Ok(());
         }
 
-        let mut source = self
-            .subscription_groups(from)
+        let mut source_groups = self
+            .subscription_groups(source_broker)
             .await?
             .subscription_group_table;
 
-        // The request expects attributes as changes, so express each one as an addition.
-        let configs = groups.iter().filter_map(|name| {
-            let mut group = source.remove(name)?;
+        // The request expects attributes as a patch. A patch against an empty map adds each
+        // attribute.
+        let configs = group_names.iter().filter_map(|name| {
+            let mut group = source_groups.remove(name)?;
             group.attributes = attribute_patch(&BTreeMap::new(), &group.attributes);
             Some(group)
         });
 
-        for rows in configs.collect::<Vec<_>>().chunks(BATCH_SIZE) {
+        for batch in configs.collect::<Vec<_>>().chunks(BATCH_SIZE) {
             let list = SubscriptionGroupList {
-                group_config_list: rows.to_vec(),
+                group_config_list: batch.to_vec(),
             };
-            self.create_subscription_groups(to, &list).await?;
+            self.create_subscription_groups(target_broker, &list)
+                .await?;
         }
         Ok(())
     }

@@ -23,11 +23,12 @@ impl AdminClient {
         Ok(DeadLetterSummary::of(&try_join_all(stats).await?))
     }
 
-    /// Resends a copy of a dead letter or a retry, as the producer group `producer`. Returns the
-    /// queue that the copy was sent to, and the broker's result.
+    /// Sends a copy of a dead letter or of a retry message, on behalf of `producer_group`. Returns
+    /// the queue that the copy was sent to, and the broker's result.
     ///
-    /// The copy goes to the retry topic of `only_group`. If that is `None`, it goes to the original
-    /// topic, where every group receives it. The dead letter itself is not deleted.
+    /// If `only_group` names a consumer group, the copy goes to that group's retry topic. Otherwise
+    /// the copy goes to the original topic, where every group receives it. `message` itself is not
+    /// deleted.
     ///
     /// # Errors
     ///
@@ -36,33 +37,35 @@ impl AdminClient {
     /// be written to.
     pub async fn resend(
         &self,
-        producer: &str,
+        producer_group: &str,
         message: &MessageExt,
         only_group: Option<&str>,
     ) -> Result<(MessageQueue, SendResult)> {
-        let origin = message
+        let original_topic = message
             .properties
             .get(property::RETRY_TOPIC)
             .ok_or(AdminError::NotResendable("it names no original topic"))?;
-        let target = match only_group {
+        let target_topic = match only_group {
             Some(group) => format!("{RETRY_GROUP_TOPIC_PREFIX}{group}"),
-            None => origin.clone(),
+            None => original_topic.clone(),
         };
 
         // Choose the queue by the message's offset, which spreads resent messages over the queues.
-        let queues = publish_queues(&self.require_route(&target).await?, &target);
+        let queues = publish_queues(&self.require_route(&target_topic).await?, &target_topic);
         let queue_index = usize::try_from(message.queue_offset).unwrap_or(0) % queues.len().max(1);
         let (queue, address) = queues
             .get(queue_index)
-            .ok_or(AdminError::NoWritableQueue(target))?;
+            .ok_or(AdminError::NoWritableQueue(target_topic))?;
 
-        // The new message is not flagged as compressed, so it needs the decompressed body.
+        // The copy is not flagged as compressed, so it needs the decompressed body.
         let body = message
             .content(MAX_CONTENT)
             .map_err(|_| AdminError::NotResendable("its body cannot be decompressed"))?;
-        let origin_for_retry_topic = only_group.and(Some(origin.as_str()));
-        let properties = resend_properties(message, origin_for_retry_topic);
-        let send_result = send_to(self, producer, queue, address, &properties, &body).await?;
+
+        // The consumers of a retry topic restore the original topic from a property of the copy.
+        let topic_to_restore = only_group.and(Some(original_topic.as_str()));
+        let properties = resend_properties(message, topic_to_restore);
+        let send_result = send_to(self, producer_group, queue, address, &properties, &body).await?;
         Ok((queue.clone(), send_result))
     }
 }

@@ -116,21 +116,23 @@ impl ConnectedConsumerRow {
 }
 
 impl ConsumerGroupSnapshot {
-    /// Queries the members, samples the tags of the newest messages, and diagnoses the group.
-    /// Returns `None` if no broker has the group.
+    /// Describes the group of this snapshot. To diagnose the group, it queries the group's members
+    /// and samples the tags of the newest messages. Returns `None` if no broker has the group.
     ///
-    /// `running_info` fetches the report of a member, given a broker address and a client id.
-    /// `newest_tags` fetches the tags of the newest messages, given a broker address and a queue.
-    /// Both may answer from a cache, and yield `None` on failure.
+    /// `fetch_report` fetches the report of a member, given a broker address and a client id.
+    /// `fetch_newest_tags` fetches the tags of the newest messages, given a broker address and a
+    /// queue. Both functions may answer from a cache, and yield `None` on failure.
     pub async fn describe<R, T>(
         mut self,
-        running_info: impl Fn(String, String) -> R,
-        newest_tags: impl Fn(String, MessageQueue) -> T,
+        fetch_report: impl Fn(String, String) -> R,
+        fetch_newest_tags: impl Fn(String, MessageQueue) -> T,
     ) -> Option<ConsumerGroupDescription>
     where
         R: Future<Output = Option<ConsumerRunningInfo>>,
         T: Future<Output = Option<Vec<String>>>,
     {
+        // A broker without a usable response may have the group, so the group counts as unknown
+        // only if all brokers have responded.
         let is_unknown_group = self.config_by_broker.is_empty()
             && self.queue_progress.is_empty()
             && self.unresponsive_brokers.silent.is_empty();
@@ -139,39 +141,48 @@ impl ConsumerGroupSnapshot {
         }
 
         self.queue_progress.sort_by(|a, b| a.queue.cmp(&b.queue));
-        let clients = self.connected_clients();
+        let member_by_client_id = self.connected_clients();
         let subscriptions = self.subscriptions();
 
         // Query the members and sample the tags concurrently.
         let report_requests = join_all(
-            clients
+            member_by_client_id
                 .values()
                 .take(MAX_QUERIED_CONSUMERS)
-                .map(|&(address, client)| running_info(address.clone(), client.client_id.clone())),
+                .map(|&(address, client)| fetch_report(address.clone(), client.client_id.clone())),
         );
-        let (topics, tag_requests): (Vec<_>, Vec<_>) = subscriptions
+        let (sampled_topics, tag_requests): (Vec<_>, Vec<_>) = subscriptions
             .iter()
             .filter_map(|subscription| self.queue_to_sample(subscription))
             .take(MAX_SAMPLED_TOPICS)
-            .map(|(address, queue)| (queue.topic.clone(), newest_tags(address, queue)))
+            .map(|(address, queue)| (queue.topic.clone(), fetch_newest_tags(address, queue)))
             .unzip();
-        let (mut reports, tags) = join(report_requests, join_all(tag_requests)).await;
+        let (mut reports, sampled_tags) = join(report_requests, join_all(tag_requests)).await;
 
         // Members beyond `MAX_QUERIED_CONSUMERS` were not queried, so they get no report.
-        reports.resize(clients.len(), None);
-        let members = clients
+        reports.resize(member_by_client_id.len(), None);
+        let member_rows = member_by_client_id
             .values()
             .zip(&reports)
             .map(|((_, client), report)| ConnectedConsumerRow::new(client, report.as_ref()))
             .collect();
-        let report_by_client: BTreeMap<_, _> = clients.into_keys().cloned().zip(reports).collect();
-        let tags_by_topic: BTreeMap<_, _> = topics
+        let report_by_client: BTreeMap<_, _> = member_by_client_id
+            .into_keys()
+            .cloned()
+            .zip(reports)
+            .collect();
+        let tags_by_topic: BTreeMap<_, _> = sampled_topics
             .into_iter()
-            .zip(tags.into_iter().map(Option::unwrap_or_default))
+            .zip(sampled_tags.into_iter().map(Option::unwrap_or_default))
             .collect();
 
         self.annotate_queues(&report_by_client);
-        Some(self.into_description(members, &report_by_client, subscriptions, &tags_by_topic))
+        Some(self.into_description(
+            member_rows,
+            &report_by_client,
+            subscriptions,
+            &tags_by_topic,
+        ))
     }
 
     /// Returns the connected members by client id, each with the address of the first broker that
@@ -252,11 +263,11 @@ impl ConsumerGroupSnapshot {
         tags_by_topic: &BTreeMap<String, Vec<String>>,
     ) -> ConsumerGroupDescription {
         let now_ms = now_ms();
-        let rates = self.history.trend();
-        let lite = self.lite_lag();
+        let trend = self.history.trend();
+        let lite_lag = self.lite_lag();
 
-        // The brokers agree on the message model and the consume type, so any of them can supply
-        // both.
+        // Each broker reports the group's consumer connections. All brokers agree on the message
+        // model and the consume type, so the first broker's report can supply both.
         let first_connection = self.connections_by_broker.values().flatten().next();
         let are_members_known = !self.connections_by_broker.is_empty();
 
@@ -268,7 +279,7 @@ impl ConsumerGroupSnapshot {
             .collect();
         let findings = findings(&ConsumerDiagnosisInput {
             now_ms,
-            trend: rates,
+            trend,
             dead_letters: self.dead_letters.unwrap_or_default(),
             model: first_connection.map(|connection| connection.message_model),
             running_info_by_client: are_members_known.then_some(report_by_client),
@@ -279,13 +290,14 @@ impl ConsumerGroupSnapshot {
             newest_tags_by_topic: tags_by_topic,
         });
 
-        // More samples help only if they can reveal the pace. That needs connected members, offsets
-        // that brokers list (which excludes lite topics), and a response from every broker.
+        // The pace says whether the group keeps up, and is measured from several samples of its
+        // offsets. Measuring it needs connected members and a response from every broker. It is
+        // impossible for lite topics, because brokers do not list their offsets.
         let can_measure_pace = !report_by_client.is_empty()
-            && lite.is_none()
+            && lite_lag.is_none()
             && self.unresponsive_brokers.silent.is_empty();
         let needs_more_samples = self.has_symptoms(report_by_client, now_ms)
-            && rates.pace == ConsumerPace::Unknown
+            && trend.pace == ConsumerPace::Unknown
             && can_measure_pace;
 
         ConsumerGroupDescription {
@@ -293,13 +305,13 @@ impl ConsumerGroupSnapshot {
             members: are_members_known.then_some(members),
             reports_missing: report_by_client.values().any(Option::is_none),
             needs_more_samples,
-            rates,
+            rates: trend,
             dead_letters: self.dead_letters,
             model: first_connection.map(|connection| connection.message_model.to_string()),
             consume_type: first_connection.map(|connection| connection.consume_type.to_string()),
             subscriptions,
             queues: self.queue_progress,
-            lite,
+            lite: lite_lag,
             settings: self.config_by_broker.into_values().next(),
             missing: self.unresponsive_brokers,
         }
@@ -325,18 +337,19 @@ impl ConsumerGroupSnapshot {
 }
 
 impl AdminClient {
-    /// Describes a consumer group, or returns `None` if no broker has it. A broker that fails is
-    /// listed in the result, and does not fail the call.
+    /// Describes a consumer group, or returns `None` if no broker has the group. If a request to a
+    /// broker fails, the description lists that broker, and the call still succeeds.
     ///
-    /// If all brokers report their offsets, the call adds a sample to `history`, which must belong
-    /// to this group.
+    /// `history` holds earlier samples of this group's offsets. If all brokers report their
+    /// offsets, the call adds a new sample to it.
     pub async fn describe_group(
         &self,
         group: &str,
         history: &mut ConsumerGroupHistory,
     ) -> Result<Option<ConsumerGroupDescription>> {
+        let any_cluster = None;
         let mut snapshot = ConsumerGroupSnapshot {
-            master_address_by_broker: self.masters(None).await?,
+            master_address_by_broker: self.masters(any_cluster).await?,
             ..ConsumerGroupSnapshot::default()
         };
 
@@ -355,11 +368,13 @@ impl AdminClient {
         for (broker, (progress, members, config)) in
             snapshot.master_address_by_broker.keys().zip(responses)
         {
-            // The settings count as missing only if the broker did not respond. A refusal is
-            // normal, because an ACL may allow reading the progress but not the settings.
+            // An error with a response code is a refusal, and an error without a code means no
+            // response. A refusal of the config request is normal, because an ACL may allow reading
+            // the progress but not the config. So only an unanswered config request is reported.
             let is_config_unanswered = config.as_ref().is_err_and(|error| error.code().is_none());
             if progress.is_ok() && is_config_unanswered {
-                snapshot.unresponsive_brokers.add(broker, false);
+                let is_refused = false;
+                snapshot.unresponsive_brokers.add(broker, is_refused);
             }
 
             match progress {
@@ -389,9 +404,10 @@ impl AdminClient {
             snapshot.history = history.clone();
         }
 
+        let with_stack_dump = false;
         let description = snapshot.describe(
             |address, client_id| async move {
-                self.consumer_running_info(&address, group, &client_id, false)
+                self.consumer_running_info(&address, group, &client_id, with_stack_dump)
                     .await
                     .ok()
             },

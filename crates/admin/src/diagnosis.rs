@@ -180,9 +180,11 @@ pub(crate) fn findings(evidence: &ConsumerDiagnosisInput<'_>) -> Vec<ConsumerDia
         findings.extend(check_tags(evidence, subscription));
     }
 
-    // The pace and the failures are checked last, because these checks omit what an earlier finding
-    // already explains. The pace comes from the offsets on the brokers, which broadcasting members
-    // do not commit.
+    // Check the pace and the failures last, because these checks omit what an earlier finding
+    // already explains.
+    //
+    // The pace is computed from the offsets that the members commit to the brokers. Broadcasting
+    // members commit no offsets there, so their pace is not checked.
     if !members.is_empty() && evidence.model != Some(MessageModel::Broadcasting) {
         check_pace(evidence, &mut findings);
     }
@@ -251,11 +253,11 @@ fn rate_text(per_second: Option<f64>) -> String {
     format!("{rate:.*}", usize::from(rate < 100.0))
 }
 
-/// Reports whether the connected members keep up. This check uses only the offsets, so it also
-/// works for members that give no report.
+/// Reports whether the group's members keep up with the producers. This check uses only the
+/// committed offsets, so it also works for members that provide no running info.
 ///
 /// A group that is slow or catching up is always reported. Any other lag is reported only if
-/// `findings` does not yet have a problem that explains it.
+/// `findings` has no problem yet, because an earlier problem would explain the lag.
 fn check_pace(evidence: &ConsumerDiagnosisInput<'_>, findings: &mut Vec<ConsumerDiagnosisFinding>) {
     use ConsumerDiagnosisSeverity::{Note, Problem};
 
@@ -278,7 +280,8 @@ fn check_pace(evidence: &ConsumerDiagnosisInput<'_>, findings: &mut Vec<Consumer
             // The group as a whole is not behind, but one unacknowledged message can still hold
             // back the offset of a queue.
             let is_held = |row: &&QueueProgressRow| {
-                row.moved == Some(false) && row.lag_ms.is_some_and(|ms| ms > IDLE_MS)
+                let is_offset_stuck = row.moved == Some(false);
+                is_offset_stuck && row.lag_ms.is_some_and(|ms| ms > IDLE_MS)
             };
             let held_queues: Vec<String> = evidence
                 .queues
@@ -329,14 +332,15 @@ fn check_failures(
     }
 }
 
-/// Reports the first topic to which the members do not all subscribe with the same expression.
+/// Reports the first topic for which the members of the group have different subscription
+/// expressions. Members without running info are ignored.
 fn different_subscriptions(
     members: &BTreeMap<String, Option<ConsumerRunningInfo>>,
 ) -> Option<ConsumerDiagnosisFinding> {
     // For each topic, count the members that use each expression.
     let mut counts_by_topic: BTreeMap<&str, BTreeMap<&str, usize>> = BTreeMap::new();
-    let reports: Vec<&ConsumerRunningInfo> = members.values().flatten().collect();
-    for subscription in reports.iter().flat_map(|info| &info.subscription_set) {
+    let running_infos: Vec<&ConsumerRunningInfo> = members.values().flatten().collect();
+    for subscription in running_infos.iter().flat_map(|info| &info.subscription_set) {
         *counts_by_topic
             .entry(&subscription.topic)
             .or_default()
@@ -344,18 +348,19 @@ fn different_subscriptions(
             .or_default() += 1;
     }
 
-    // The members agree on a topic if one expression is used by all of them. A member that does
-    // not subscribe to the topic at all is therefore a difference, too.
+    // Find a topic on which the members disagree, ignoring retry topics. The members agree only if
+    // all of them use the same expression. So they also disagree if one member does not subscribe
+    // to the topic at all.
     let (topic, count_by_expression) =
         counts_by_topic
             .into_iter()
             .find(|(topic, count_by_expression)| {
-                let is_unanimous = count_by_expression.values().max() == Some(&reports.len());
+                let is_unanimous = count_by_expression.values().max() == Some(&running_infos.len());
                 !topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) && !is_unanimous
             })?;
 
     // List each expression with its number of members. A dash stands for no subscription.
-    let unsubscribed_count = reports.len() - count_by_expression.values().sum::<usize>();
+    let unsubscribed_count = running_infos.len() - count_by_expression.values().sum::<usize>();
     let unsubscribed_text = (unsubscribed_count > 0).then(|| format!("– ({unsubscribed_count})"));
     let texts = count_by_expression
         .iter()
@@ -372,35 +377,41 @@ fn different_subscriptions(
     ))
 }
 
-/// Reports queues without a member, and members without a queue. Nothing is reported unless every
-/// member has given a report, because a member without one may read any queue.
+/// Reports the queues that no member of the group reads, and the members that have no queue.
+///
+/// `members` holds the running info of each member. If any running info is missing, nothing is
+/// reported, because that member may be reading any queue.
 fn check_queue_assignment(
     evidence: &ConsumerDiagnosisInput<'_>,
     members: &BTreeMap<String, Option<ConsumerRunningInfo>>,
 ) -> Vec<ConsumerDiagnosisFinding> {
-    let reports: Option<Vec<&ConsumerRunningInfo>> = members.values().map(Option::as_ref).collect();
-    let Some(reports) = reports.filter(|reports| !reports.is_empty()) else {
+    let running_infos: Option<Vec<&ConsumerRunningInfo>> =
+        members.values().map(Option::as_ref).collect();
+    let Some(running_infos) = running_infos.filter(|running_infos| !running_infos.is_empty())
+    else {
         return Vec::new();
     };
 
-    // The check applies only if the members divide the queues among themselves. Broadcasting
-    // members do not. Neither does a member that chooses its queues with `assign()`, which is
-    // recognized by its lack of subscriptions.
+    // The check applies only if the members divide the queues among themselves. That is not the
+    // case with broadcasting, or if a member chooses its queues with `assign()`. A member that uses
+    // `assign()` has no subscriptions.
     let uses_assign = |info: &&ConsumerRunningInfo| info.subscription_set.is_empty();
-    if evidence.model == Some(MessageModel::Broadcasting) || reports.iter().any(uses_assign) {
+    if evidence.model == Some(MessageModel::Broadcasting) || running_infos.iter().any(uses_assign) {
         return Vec::new();
     }
 
     let queues_of = |info: &ConsumerRunningInfo| {
-        let popped = info.mq_pop_table.iter().flat_map(|table| table.keys());
+        let popped_queues = info.mq_pop_table.iter().flat_map(|table| table.keys());
         info.mq_table
             .keys()
-            .chain(popped)
+            .chain(popped_queues)
             .cloned()
             .collect::<BTreeSet<_>>()
     };
-    let assigned_queues: BTreeSet<MessageQueue> =
-        reports.iter().flat_map(|info| queues_of(info)).collect();
+    let assigned_queues: BTreeSet<MessageQueue> = running_infos
+        .iter()
+        .flat_map(|info| queues_of(info))
+        .collect();
 
     let mut findings = Vec::new();
     let unread_queues: Vec<String> = evidence
@@ -418,8 +429,8 @@ fn check_queue_assignment(
         ));
     }
 
-    // A member is idle if it has no queue except those of retry topics. If all members are idle,
-    // the cause is not a surplus of members, so that case is not reported.
+    // A member is idle if it reads only queues of retry topics, or no queue at all. Idle members
+    // indicate that there are more members than queues, unless all members are idle.
     let reads_only_retries = |info: &ConsumerRunningInfo| {
         queues_of(info)
             .iter()
@@ -457,17 +468,19 @@ struct StuckQueues<'a> {
     paused: Vec<(&'a MessageQueue, i64)>,
 }
 
-/// Finds the queues in which a push consumer makes no progress, from the consumer's own report
-/// `info`. Each queue is listed under the first cause that applies.
+/// Finds the queues in which a push consumer makes no progress, from the consumer's running info.
+/// Each queue is listed under the first cause that applies, with the duration of the problem in ms.
 fn stuck_queues<'a>(
     evidence: &ConsumerDiagnosisInput<'_>,
     info: &'a ConsumerRunningInfo,
     is_orderly: bool,
 ) -> StuckQueues<'a> {
+    const UNKNOWN_DURATION: i64 = 0;
+
     let ms_since = |time_ms: i64| evidence.now_ms - time_ms;
     let mut stuck = StuckQueues::default();
 
-    for (queue, state) in info.mq_table.iter() {
+    for (queue, process_queue) in info.mq_table.iter() {
         let progress = evidence.queues.iter().find(|row| row.queue == *queue);
         let has_lag = progress.is_some_and(|row| row.lag > 0);
         let is_offset_stuck = progress.is_some_and(|row| row.moved == Some(false));
@@ -476,34 +489,38 @@ fn stuck_queues<'a>(
             .get(&queue.topic)
             .is_some_and(|status| status.consume_failed_tps > 0.0);
 
-        if is_orderly && !state.locked {
+        if is_orderly && !process_queue.locked {
             stuck
                 .unlocked
-                .push((queue, ms_since(state.last_lock_timestamp)));
+                .push((queue, ms_since(process_queue.last_lock_timestamp)));
         } else if is_orderly && has_failures && has_lag && is_offset_stuck {
-            // An ordered consumer retries a failed message in place, so the offset stays there.
-            stuck.repeating.push((queue, 0));
-        } else if state.cached_msg_count > 0 && ms_since(state.last_consume_timestamp) > IDLE_MS {
-            // The member has fetched messages, but finishes none of them.
+            // An orderly consumer retries a failed message in place, so the offset stays at that
+            // message.
+            stuck.repeating.push((queue, UNKNOWN_DURATION));
+        } else if process_queue.cached_msg_count > 0
+            && ms_since(process_queue.last_consume_timestamp) > IDLE_MS
+        {
+            // The consumer has fetched messages, but finishes none of them.
             stuck
                 .blocked
-                .push((queue, ms_since(state.last_consume_timestamp)));
+                .push((queue, ms_since(process_queue.last_consume_timestamp)));
         } else if has_lag
-            && state.cached_msg_count == 0
-            && ms_since(state.last_pull_timestamp) > IDLE_MS
+            && process_queue.cached_msg_count == 0
+            && ms_since(process_queue.last_pull_timestamp) > IDLE_MS
         {
-            // Messages are waiting on the broker, but the member does not pull them.
+            // Messages are waiting on the broker, but the consumer does not pull them.
             stuck
                 .paused
-                .push((queue, ms_since(state.last_pull_timestamp)));
+                .push((queue, ms_since(process_queue.last_pull_timestamp)));
         } else if !is_orderly && has_failures {
-            stuck.failing.push((queue, 0));
+            stuck.failing.push((queue, UNKNOWN_DURATION));
         }
     }
     stuck
 }
 
-/// Reports the queues in which one member makes no progress. Only push consumers are checked.
+/// Reports the queues in which the group member `client` makes no progress, according to its
+/// running info. Only push consumers are checked.
 fn check_member(
     evidence: &ConsumerDiagnosisInput<'_>,
     client: &str,
@@ -518,7 +535,10 @@ fn check_member(
 
     let is_orderly = property("PROP_CONSUMEORDERLY") == Some("true");
     let stuck = stuck_queues(evidence, info, is_orderly);
-    let cases = [
+
+    // For each cause: the `reason` and `text` of its finding, and the affected queues with the
+    // duration of the problem in ms.
+    let causes = [
         ("locked", UNLOCKED, stuck.unlocked),
         ("retryingTheSame", FAILING, stuck.repeating),
         ("failing", FAILED, stuck.failing),
@@ -527,13 +547,13 @@ fn check_member(
     ];
 
     // Each cause that affects at least one queue yields one finding.
-    for (reason, text, queues) in cases {
+    for (reason, text, queues) in causes {
         let Some(longest_ms) = queues.iter().map(|(_, ms)| *ms).max() else {
             continue;
         };
 
-        // Every text names the member and its queues. Some texts have a third placeholder, for the
-        // duration in seconds.
+        // The first two placeholders of every text are the member and the affected queues. Some
+        // texts have a third placeholder, for the longest duration in seconds.
         let mut values = vec![
             client.to_owned(),
             abbreviated_list(queues.iter().map(|(queue, _)| queue_label(queue))),
@@ -542,8 +562,8 @@ fn check_member(
             values.push((longest_ms / 1000).to_string());
         }
 
-        // A member with a backlog may leave a queue alone while it works on the others, so a
-        // blocked queue is then only a note.
+        // While the group has a backlog, a member may neglect one queue because it is busy with
+        // other queues. A blocked queue is then only a note.
         let has_backlog = matches!(
             evidence.trend.pace,
             ConsumerPace::Slow | ConsumerPace::CatchingUp

@@ -78,13 +78,14 @@ impl AdminClient {
 
     /// Finds the queue that a lite topic belongs to, among the `queues` of its parent topic.
     ///
-    /// Each of `queues` comes with its master's address. Messages sent to any other broker would
-    /// lose their order, so the result is `None` if the right queue is unavailable or unknown.
+    /// Each of `queues` is paired with its master's address. The result is `None` if the lite
+    /// topic's queue is unavailable or cannot be determined. There is no fallback, because messages
+    /// that are sent to another broker would lose their order.
     ///
     /// # Errors
     ///
-    /// Fails if a master does not respond and no other master reports its queues, or if the topic
-    /// is not of the type `LITE`.
+    /// If a master does not respond and no other master reports that master's queue count, or if
+    /// the parent topic is not of the type `LITE`.
     pub async fn lite_topic_queue<'a>(
         &self,
         queues: &'a [(MessageQueue, String)],
@@ -101,8 +102,9 @@ impl AdminClient {
             return Err(AdminError::NotLiteParent(first_queue.topic.clone()));
         };
 
-        // The owner can be computed only from the queue counts of all brokers. A count can be
-        // missing if a master has failed, because Apache's masters report only their own queues.
+        // The lite topic's queue can be computed only from the queue counts of all brokers. An
+        // Apache master reports only its own count, so that count is missing if the master did not
+        // respond.
         let has_all_counts = queues
             .iter()
             .all(|(queue, _)| queue_counts.queues_of(&queue.broker_name) > 0);
@@ -113,10 +115,10 @@ impl AdminClient {
             };
         }
 
-        let owner = queue_counts.owner(lite_topic);
+        let owning_queue = queue_counts.owner(lite_topic);
         Ok(queues
             .iter()
-            .find(|(queue, _)| owner == Some((&queue.broker_name, queue.queue_id))))
+            .find(|(queue, _)| owning_queue == Some((&queue.broker_name, queue.queue_id))))
     }
 
     /// The subscriptions of a client.

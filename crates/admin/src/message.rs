@@ -185,8 +185,8 @@ fn messages(address: &str, response: &RemotingCommand) -> Result<Vec<MessageExt>
         .collect()
 }
 
-/// Returns whether a group has consumed a message, as the name of a `TrackType` (upstream:
-/// `DefaultMQAdminExtImpl.messageTrackDetail`).
+/// Returns a consumer group's status for a message, such as `CONSUMED` or `NOT_CONSUME_YET`. The
+/// result is the name of an upstream `TrackType` (`DefaultMQAdminExtImpl.messageTrackDetail`).
 ///
 /// `broker_names` are the broker groups that may store the message, normally just one. `members`
 /// and `stats` are the consumer group's connections and offsets, as the brokers report them.
@@ -215,8 +215,9 @@ pub fn track_type(
         return "NOT_CONSUME_YET";
     }
 
-    // The offset also passes messages that were filtered out, so check the tag. A missing tag is
-    // compared as the text "null".
+    // The committed offset also moves past messages that the group has filtered out. So check
+    // whether the subscription includes the message's tag. A missing tag is compared as the text
+    // "null".
     let tag = message
         .properties
         .get("TAGS")
@@ -274,26 +275,24 @@ impl AdminClient {
     }
 
     /// Returns the newest messages that match the query. The broker compares only the hashes of
-    /// keys, so messages that match by a hash collision are removed here.
+    /// keys, so its response may include messages with other keys. This function filters those
+    /// messages out.
     pub async fn query_message(
         &self,
         broker: &str,
         query: &MessageKeyQuery<'_>,
     ) -> Result<Vec<MessageExt>> {
-        let MessageKeyQuery {
-            topic,
-            key,
-            key_kind: kind,
-            ..
-        } = *query;
+        // In the protocol, the index type "T" selects the index of tags.
+        let index_type = (query.key_kind == MessageKeyKind::Tag).then(|| "T".to_owned());
+        let (begin_timestamp, end_timestamp) = query.store_time_range_ms;
         let header = QueryMessageRequestHeader {
-            topic: topic.to_owned(),
-            key: key.to_owned(),
+            topic: query.topic.to_owned(),
+            key: query.key.to_owned(),
             max_num: query.max_count,
-            begin_timestamp: query.store_time_range_ms.0,
-            end_timestamp: query.store_time_range_ms.1,
-            unique_key_query: Some(kind == MessageKeyKind::UniqueKey),
-            index_type: (kind == MessageKeyKind::Tag).then(|| "T".to_owned()),
+            begin_timestamp,
+            end_timestamp,
+            unique_key_query: Some(query.key_kind == MessageKeyKind::UniqueKey),
+            index_type,
             last_key: query.previous_page_last_key.map(str::to_owned),
         };
 
@@ -337,22 +336,22 @@ impl AdminClient {
             .await
     }
 
-    /// Pulls once, without long polling. Returns the messages from `queue_offset` on, and the
-    /// response header, which has the next offset.
+    /// Pulls once, without long polling. Returns at most `max_messages` messages from
+    /// `queue_offset` on, and the response header, which has the next offset.
     pub async fn pull(
         &self,
         broker: &str,
         topic: &str,
         queue_id: i32,
         queue_offset: i64,
-        max: i32,
+        max_messages: i32,
     ) -> Result<(Vec<MessageExt>, PullMessageResponseHeader)> {
         let request_header = PullMessageRequestHeader {
             consumer_group: TOOLS_GROUP.to_owned(),
             topic: topic.to_owned(),
             queue_id,
             queue_offset,
-            max_msg_nums: max,
+            max_msg_nums: max_messages,
             sys_flag: protocol::message::pull_sys_flag::SUBSCRIPTION,
             subscription: Some("*".to_owned()),
             expression_type: Some("TAG".to_owned()),
@@ -366,8 +365,8 @@ impl AdminClient {
             )
             .await?;
 
-        // The three codes after `SUCCESS` mean that there is no message at this offset. They are
-        // not errors here, and their header still has the next offset.
+        // The three `PULL_` codes mean that there is no message at this offset. They are not errors
+        // here, and such a response still has the next offset in its header.
         match response.code {
             response_code::SUCCESS
             | response_code::PULL_NOT_FOUND

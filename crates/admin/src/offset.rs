@@ -94,8 +94,8 @@ impl AdminClient {
         .await
     }
 
-    /// Resets a group's offsets on the brokers of a route, whether or not the group is online.
-    /// Without `force`, offsets only move backwards. Returns the outcome by broker name.
+    /// Resets a consumer group's offsets on the brokers of `route`, whether or not the group is
+    /// online. Without `force`, offsets only move backwards. Returns the outcome by broker name.
     pub async fn reset_offsets(
         &self,
         route: &TopicRouteData,
@@ -104,7 +104,8 @@ impl AdminClient {
         target: OffsetResetTarget,
         force: bool,
     ) -> BTreeMap<String, Result<Vec<QueueOffsetResetResult>>> {
-        // The request encodes the start of a queue as the time 0, and its end as −1.
+        // The request carries the target as a timestamp, in which 0 means the start of a queue and
+        // −1 means the end.
         let timestamp = match target {
             OffsetResetTarget::Start => 0,
             OffsetResetTarget::End => -1,
@@ -117,25 +118,27 @@ impl AdminClient {
         };
 
         let mut outcomes = BTreeMap::new();
-        for (name, address) in route_brokers(route) {
+        for (broker_name, address) in route_brokers(route) {
             let outcome = match self
                 .reset_offset(&address, group, topic, timestamp, force)
                 .await
             {
-                // Older brokers reset only groups that are online, so commit the offsets from here.
+                // Older brokers reset only groups that are online. For an offline group, this
+                // client commits the new offsets itself.
                 Err(error) if error.code() == Some(response_code::CONSUMER_NOT_ONLINE) => {
                     self.reset_offline(&address, group, topic, target, force)
                         .await
                 }
                 other => other.map(|offsets| offsets.0.into_iter().map(to_result).collect()),
             };
-            outcomes.insert(name, outcome);
+            outcomes.insert(broker_name, outcome);
         }
         outcomes
     }
 
-    /// Resets a group that has no members by committing the target offset for each queue. Without
-    /// `force`, an offset that would move forwards is left unchanged.
+    /// Resets the offsets of a consumer group that has no members online, by committing the target
+    /// offset for each queue. Without `force`, an offset that would move forwards is left
+    /// unchanged.
     async fn reset_offline(
         &self,
         broker: &str,
@@ -164,7 +167,8 @@ impl AdminClient {
         for (queue, old_offsets) in offsets_by_queue {
             let target_offset = self.target_offset(broker, &queue, target).await?;
             let mut offset = old_offsets.consumer_offset;
-            if force || target_offset <= offset {
+            let moves_forwards = target_offset > offset;
+            if force || !moves_forwards {
                 offset = target_offset;
                 self.update_consumer_offset(broker, group, topic, queue.queue_id, offset)
                     .await?;

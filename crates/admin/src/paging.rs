@@ -55,13 +55,15 @@ impl<T> MetadataPageAssembler<T> {
         self.version.as_ref()
     }
 
-    /// Adds a page, and returns what the caller must do next.
+    /// Adds the rows of `page` to the rows that were collected so far, and returns what the caller
+    /// must do next.
     pub(super) fn add(&mut self, page: MetadataTablePage<T>) -> MetadataPagingStep {
+        // A broker without paging reports no total, and sends the whole table as one page.
         let is_whole_table = page.total_row_count.is_none();
         let is_empty_page = page.rows.is_empty();
 
-        // If the table has changed, the earlier pages are stale, and the read must start over. A
-        // page that is the whole table simply replaces them.
+        // If the table has changed since the earlier pages, discard their rows. The read must then
+        // start over, unless this page already holds the whole table.
         if self.version.is_some_and(|version| version != page.version) {
             self.version = None;
             self.rows.clear();

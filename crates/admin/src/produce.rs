@@ -41,17 +41,18 @@ impl SendResult {
     }
 }
 
-/// Sends one message to one queue. `properties` must be encoded as in the protocol.
+/// Sends one message to `queue` on the broker at `address`, as the producer group `producer_group`.
+/// `properties` must already be in the wire format of message properties.
 pub async fn send_to(
     admin: &AdminClient,
-    group: &str,
+    producer_group: &str,
     queue: &MessageQueue,
     address: &str,
     properties: &[u8],
     body: &[u8],
 ) -> Result<SendResult> {
     let request_header = SendMessageRequestHeader {
-        producer_group: group.to_owned(),
+        producer_group: producer_group.to_owned(),
         topic: queue.topic.clone(),
         default_topic: AUTO_CREATE_TOPIC_KEY_TOPIC.to_owned(),
         default_topic_queue_nums: DEFAULT_QUEUES,
@@ -70,8 +71,8 @@ pub async fn send_to(
         .invoke(address, request, SEND_TIMEOUT)
         .await?;
 
-    // With the three codes after `SUCCESS`, the message is stored but not as durable as configured.
-    // They are statuses, not errors.
+    // The three codes in the second arm mean that the message is stored, but less durably than
+    // configured. They are returned as a send status, not as an error.
     let status = match response.code {
         response_code::SUCCESS => SEND_OK,
         response_code::FLUSH_DISK_TIMEOUT
@@ -103,8 +104,9 @@ pub fn unique_id(counter: u64) -> String {
     )
 }
 
-/// Returns the writable queues of the brokers that have a master, as other clients compute them.
-/// Each queue comes with its master's address, and the queues of one master are adjacent.
+/// Returns the writable queues of `topic` in the broker groups that have a master. The list is
+/// computed in the same way as in other RocketMQ clients. Each queue comes with its master's
+/// address, and the queues of one master are adjacent.
 pub fn publish_queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue, String)> {
     // For a topic that does not exist yet, `route` is that of the template topic. The first message
     // will create the topic with at most `DEFAULT_QUEUES` queues, so use only those.
@@ -115,7 +117,7 @@ pub fn publish_queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue,
     };
 
     let mut queues = Vec::new();
-    for data in route
+    for queue_data in route
         .queue_datas
         .iter()
         .filter(|q| q.perm & PERM_WRITE != 0)
@@ -123,12 +125,12 @@ pub fn publish_queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue,
         let master = route
             .broker_datas
             .iter()
-            .find(|b| b.broker_name == data.broker_name)
+            .find(|b| b.broker_name == queue_data.broker_name)
             .and_then(|b| b.broker_addrs.get(&MASTER_ID));
         let Some(address) = master else { continue };
-        for id in 0..data.write_queue_nums.clamp(0, max_queues) {
+        for queue_id in 0..queue_data.write_queue_nums.clamp(0, max_queues) {
             queues.push((
-                MessageQueue::new(topic, &data.broker_name, id),
+                MessageQueue::new(topic, &queue_data.broker_name, queue_id),
                 address.clone(),
             ));
         }
@@ -151,12 +153,15 @@ impl AdminClient {
         Ok(self.collect_order_queues(queues, is_placed).await?.0)
     }
 
-    /// Asks each master of `queues` for the topic's write queue counts in all broker groups, and
-    /// merges the responses.
+    /// Finds out how many write queues an ordered topic has in each broker group. Every master
+    /// stores these counts for all groups in its config of the topic. This function asks each
+    /// master in `queues`, and merges the responses.
     ///
-    /// Returns the merged counts, and the last error of any master. The counts are `None` if no
-    /// master has a config of the topic that satisfies `is_placed`. The call fails only if all
-    /// masters fail.
+    /// Only topic configs for which `is_placed` returns true are used. If there is no such config,
+    /// the returned counts are `None`.
+    ///
+    /// The call fails only if all masters fail. If only some fail, the last error is returned
+    /// beside the counts.
     pub(crate) async fn collect_order_queues(
         &self,
         queues: &[(MessageQueue, String)],
@@ -178,13 +183,14 @@ impl AdminClient {
             has_response |= response.is_ok();
             match response {
                 Ok((group, Some(config))) if is_placed(&config) => {
-                    // The counts that are stored in the config lag briefly behind a change of the
-                    // topic, so overwrite this master's own entry with its actual count.
+                    // After a change of the topic, the stored counts are outdated for a short time.
+                    // So replace the count of this master's own group with its actual number of
+                    // writable queues.
                     let mut counts = OrderTopicQueueCounts::of(&config).unwrap_or_default();
                     counts.set(group, config.writable_queues());
                     counts_by_group.push((group, Some(counts)));
                 }
-                // This master lacks the topic, or does not map its keys to fixed queues.
+                // This master lacks the topic, or its config does not satisfy `is_placed`.
                 Ok(_) => {}
                 Err(error) => last_error = Some(error),
             }
@@ -193,10 +199,12 @@ impl AdminClient {
             return Err(error);
         }
 
-        // Merge the counts as the masters themselves do when they next exchange them.
+        // Merge the counts in the same way as the masters do when they exchange their counts.
         let mut merged = OrderTopicQueueCounts::default();
-        merged.merge(&counts_by_group, &[]);
-        Ok(((!counts_by_group.is_empty()).then_some(merged), last_error))
+        let lost_groups = &[];
+        merged.merge(&counts_by_group, lost_groups);
+        let counts = (!counts_by_group.is_empty()).then_some(merged);
+        Ok((counts, last_error))
     }
 }
 

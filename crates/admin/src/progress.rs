@@ -118,7 +118,8 @@ impl AdminClient {
     }
 
     /// Lists the consumer groups of all masters, except system groups. If any group is active, the
-    /// call takes a [`COMMIT_INTERVAL`], because a rate needs a second sample.
+    /// call lasts at least [`COMMIT_INTERVAL`], because the consumption rate is computed from two
+    /// samples that far apart.
     pub async fn group_summaries(&self) -> Result<Vec<ConsumerGroupSummary>> {
         let masters = self.masters(None).await?;
         let mut groups = BTreeSet::new();
@@ -127,8 +128,8 @@ impl AdminClient {
             groups.extend(table.subscription_group_table.into_keys());
         }
 
-        // Summarize each group with a rate of zero. For an active group, also take a first sample
-        // of its offsets, and remember the index of its summary.
+        // Summarize each group, with a consumption rate of zero for now. For an active group, also
+        // take a first sample of its offsets, and remember where its summary is in `summaries`.
         let mut summaries = Vec::new();
         let mut active_groups = Vec::new();
         for group in groups.into_iter().filter(|group| !is_system_group(group)) {
@@ -156,9 +157,9 @@ impl AdminClient {
         }
 
         // Take a second sample of each active group, and fill in its rate.
-        for (index, next_sample_at, mut history) in active_groups {
+        for (summary_index, next_sample_at, mut history) in active_groups {
             tokio::time::sleep_until(next_sample_at).await;
-            let summary = &mut summaries[index];
+            let summary = &mut summaries[summary_index];
             let stats = self
                 .group_stats(&summary.group, None)
                 .await?
@@ -173,8 +174,8 @@ impl AdminClient {
     /// Returns the offsets of a group on one broker, and how long the next message of each lagging
     /// queue has been waiting.
     ///
-    /// The waiting times are requested for a limited number of topics, and are omitted if their
-    /// request fails. An unknown group has no offsets.
+    /// The waiting times are requested for at most [`MAX_TIMED_TOPICS`] topics. If the request for
+    /// a topic fails, that topic has no waiting times. An unknown group has no offsets.
     pub async fn consume_progress(
         &self,
         broker: &str,
@@ -188,19 +189,19 @@ impl AdminClient {
             .filter(|(_, offsets)| offsets.lag() > 0)
             .map(|(queue, _)| &queue.topic)
             .collect();
-        let spans = lagging_topics
+        let span_requests = lagging_topics
             .into_iter()
             .take(MAX_TIMED_TOPICS)
             .map(|topic| self.consume_time_span(broker, group, topic));
 
         let now = now_ms();
-        let lag_ms = join_all(spans)
+        let lag_ms = join_all(span_requests)
             .await
             .into_iter()
+            .filter_map(|response| response.ok())
             .flatten()
-            .flatten()
-            // If the next message has already been deleted, brokers use −1 as its store time, which
-            // yields a delay longer than the time since the epoch. Ignore that delay.
+            // If the next message has already been deleted, brokers use −1 as its store time. The
+            // reported delay then exceeds `now`, the time since the epoch. Ignore such a delay.
             .filter(|span| (0..now).contains(&span.delay_time))
             .map(|span| (span.message_queue, span.delay_time))
             .collect();

@@ -24,14 +24,16 @@ pub struct ReplicaRoleInfo {
     pub lag_bytes: Option<u64>,
 }
 
-/// Updates `roles` with the state that each dledger member reports, and with its lag as the leader
-/// reports it. Both maps are keyed by broker address.
+/// Updates the role, the term and the lag of each dledger member in `roles`. The role and the term
+/// come from the member's own status. The lag comes from the status of its group's leader. Both
+/// maps are keyed by broker address.
 pub fn apply_dledger_status(
     roles: &mut BTreeMap<String, ReplicaRoleInfo>,
     statuses: &BTreeMap<String, DLedgerStatus>,
 ) {
     for (address, status) in statuses {
-        // A deposed leader may not have noticed yet, so trust the leader with the highest term.
+        // A deposed leader may still report itself as the leader, so use the leader with the
+        // highest term.
         let group_statuses = statuses
             .values()
             .filter(|other| other.group == status.group);
@@ -58,19 +60,20 @@ pub fn apply_dledger_status(
     }
 }
 
-/// Combines the name servers' table with the end offsets of the brokers' logs, to get the role and
-/// lag of each broker. `log_ends` and the result are keyed by broker address.
+/// Returns the role and the lag of each broker, by broker address. The roles come from the name
+/// servers' `cluster_info`. The lag comes from `log_ends`, which holds the end offset of each
+/// broker's log, by broker address.
 pub fn master_slave_roles(
-    table: &ClusterInfo,
+    cluster_info: &ClusterInfo,
     log_ends: &BTreeMap<String, u64>,
 ) -> BTreeMap<String, ReplicaRoleInfo> {
     let mut roles = BTreeMap::new();
-    for data in table.broker_addr_table.values() {
-        let master_end = data
+    for broker_group in cluster_info.broker_addr_table.values() {
+        let master_end = broker_group
             .broker_addrs
             .get(&MASTER_ID)
             .and_then(|address| log_ends.get(address));
-        for (id, address) in &data.broker_addrs {
+        for (id, address) in &broker_group.broker_addrs {
             let is_slave = *id != MASTER_ID;
             let lag_bytes = match (master_end, log_ends.get(address)) {
                 // The brokers are queried one after the other, so a slave may seem to be ahead.

@@ -76,17 +76,21 @@ fn parse<T: FromStr>(raw: &BTreeMap<String, String>, key: &str) -> Option<T> {
 }
 
 impl From<BTreeMap<String, String>> for BrokerRuntimeInfo {
+    /// Parses the table of runtime values that a broker reports. A missing or malformed value
+    /// becomes `None`.
     fn from(raw: BTreeMap<String, String>) -> Self {
         let text = |key: &str| raw.get(key).cloned();
 
         // The broker reports running totals at three moments, under keys such as
-        // `msgPutTotalTodayMorning`. The count of a day is the difference between two of them.
-        let counts = |kind: &str| {
-            let total = |moment: &str| parse::<i64>(&raw, &format!("msg{kind}Total{moment}"));
-            let between = |from, to| total(to)?.checked_sub(total(from)?);
+        // `msgPutTotalTodayMorning`. The count of a day is the difference between the totals at two
+        // moments. `operation` is `Put` or `Get`.
+        let daily_counts = |operation: &str| {
+            let total_at =
+                |moment: &str| parse::<i64>(&raw, &format!("msg{operation}Total{moment}"));
+            let count_between = |from, to| total_at(to)?.checked_sub(total_at(from)?);
             DailyMessageCounts {
-                yesterday: between("YesterdayMorning", "TodayMorning"),
-                today: between("TodayMorning", "TodayNow"),
+                yesterday: count_between("YesterdayMorning", "TodayMorning"),
+                today: count_between("TodayMorning", "TodayNow"),
             }
         };
 
@@ -103,8 +107,8 @@ impl From<BTreeMap<String, String>> for BrokerRuntimeInfo {
             commit_log_disk_ratio: parse(&raw, "commitLogDiskRatio"),
             earliest_message_timestamp: parse(&raw, "earliestMessageTimeStamp"),
             open_transactions: parse(&raw, "openTransactions"),
-            put_counts: counts("Put"),
-            get_counts: counts("Get"),
+            put_counts: daily_counts("Put"),
+            get_counts: daily_counts("Get"),
             health: None,
             raw_table: raw,
         }

@@ -119,14 +119,14 @@ struct ReverseQueueCursor {
 }
 
 impl ReverseQueueCursor {
-    /// Opens a cursor over the messages of `queue` in the time range of `criteria`, and reads the
-    /// newest `batch` of them.
+    /// Opens a cursor that reads `queue` backwards, within the time range of `criteria`. Fills the
+    /// cursor's buffer with the newest `batch_size` messages of that range.
     async fn new(
         admin: &AdminClient,
         address: &str,
         queue: &MessageQueue,
         criteria: &MessageSearchCriteria,
-        batch: i64,
+        batch_size: i64,
     ) -> Result<Self> {
         let topic = &queue.topic;
         let queue_id = queue.queue_id;
@@ -135,17 +135,17 @@ impl ReverseQueueCursor {
         let oldest_offset = admin.min_offset(address, topic, queue_id).await?;
         let min_offset = match criteria.from_ms {
             0 => oldest_offset,
-            from => admin
-                .search_offset(address, topic, queue_id, from)
+            from_ms => admin
+                .search_offset(address, topic, queue_id, from_ms)
                 .await?
                 .max(oldest_offset),
         };
         let unread_end_offset = match criteria.to_ms {
             i64::MAX => admin.max_offset(address, topic, queue_id).await?,
             // `to_ms` is inclusive, so the range ends at the first later message.
-            to => {
+            to_ms => {
                 admin
-                    .search_offset(address, topic, queue_id, to + 1)
+                    .search_offset(address, topic, queue_id, to_ms + 1)
                     .await?
             }
         };
@@ -157,19 +157,20 @@ impl ReverseQueueCursor {
             unread_end_offset,
             buffered: Vec::new(),
         };
-        cursor.fill(admin, batch).await?;
+        cursor.fill(admin, batch_size).await?;
         Ok(cursor)
     }
 
-    /// If the buffer is empty, refills it with up to `batch` messages that precede those read so
-    /// far.
-    async fn fill(&mut self, admin: &AdminClient, batch: i64) -> Result<()> {
+    /// If the buffer is empty, refills it with the next older messages: up to `batch_size` messages
+    /// just below `unread_end_offset`.
+    async fn fill(&mut self, admin: &AdminClient, batch_size: i64) -> Result<()> {
         while self.buffered.is_empty() && self.unread_end_offset > self.min_offset {
-            let begin = (self.unread_end_offset - batch).max(self.min_offset);
-            let mut offset = begin;
+            let batch_start = (self.unread_end_offset - batch_size).max(self.min_offset);
+            let mut offset = batch_start;
 
-            // Read the offsets from `begin` forwards. This can take several pulls, because a
-            // response may have fewer messages than were requested.
+            // Pulls read only forwards, so read from `batch_start` up to `unread_end_offset`. This
+            // can take several pulls, because a response may have fewer messages than were
+            // requested.
             while offset < self.unread_end_offset {
                 let max_count = i32::try_from(self.unread_end_offset - offset).unwrap_or(i32::MAX);
                 let (messages, header) = admin
@@ -191,10 +192,11 @@ impl ReverseQueueCursor {
                 self.buffered.extend(messages);
             }
 
-            // After a gap, a pull can return messages past the range, which must not be read twice.
+            // After a gap, a pull can return messages at or beyond `unread_end_offset`. Drop them,
+            // because they were already read or lie outside the cursor's range.
             self.buffered
                 .retain(|message| message.queue_offset < self.unread_end_offset);
-            self.unread_end_offset = begin;
+            self.unread_end_offset = batch_start;
         }
         Ok(())
     }
@@ -223,9 +225,11 @@ pub struct RunningMessageSearch<T> {
 }
 
 impl<T: Default> RunningMessageSearch<T> {
-    /// Starts a search by opening a cursor at the end of each queue. A broker that fails is listed
-    /// in the results. `to_row` converts a broker name and a matching message to the row that is
-    /// kept in the results.
+    /// Starts a search by opening a cursor at the end of each queue. If a cursor cannot be opened,
+    /// its broker is listed in `missing` in the results.
+    ///
+    /// `to_row` converts a broker name and a matching message to the row that is kept in the
+    /// results.
     pub async fn begin(
         admin: &AdminClient,
         route: &TopicRouteData,
@@ -234,25 +238,29 @@ impl<T: Default> RunningMessageSearch<T> {
         limits: MessageSearchLimits,
         to_row: fn(&str, &MessageExt) -> T,
     ) -> Self {
-        // Queues that consumers no longer read may still have messages.
+        // Include the queues beyond `read_queue_nums`. Consumers no longer read them, but they may
+        // still have messages.
         let queues = route_queues(route, topic, |q| q.read_queue_nums.max(q.write_queue_nums));
         let started_at = Instant::now();
 
-        // Divide the first read among the queues, so that a topic with many queues starts quickly.
+        // Limit the total number of messages that the cursors read at first, so that the search
+        // starts quickly even in a topic with many queues.
         let queue_count = i64::try_from(queues.len().max(1)).unwrap_or(1);
-        let batch = (FIRST_READ_TOTAL / queue_count).clamp(4, BATCH);
+        let min_batch_size = 4;
+        let batch_size = (FIRST_READ_TOTAL / queue_count).clamp(min_batch_size, BATCH);
 
         let pending_cursors = queues.iter().map(|(queue, address)| {
-            ReverseQueueCursor::new(admin, address, queue, &criteria, batch)
+            ReverseQueueCursor::new(admin, address, queue, &criteria, batch_size)
         });
         let mut results = MessageSearchResults::default();
         let mut cursors = Vec::new();
         for ((queue, _), cursor) in queues.iter().zip(join_all(pending_cursors).await) {
             match cursor {
                 Ok(cursor) => cursors.push(cursor),
-                Err(error) => results
-                    .missing
-                    .add(&queue.broker_name, error.code().is_some()),
+                Err(error) => {
+                    let was_refused = error.code().is_some();
+                    results.missing.add(&queue.broker_name, was_refused);
+                }
             }
         }
 
@@ -302,11 +310,12 @@ impl<T: Default> RunningMessageSearch<T> {
         self.results
     }
 
-    /// Examines the newest remaining message of all queues. Returns the reason if the search has
-    /// ended, and `None` if it continues.
+    /// Examines the newest message that has not been examined yet, from whichever queue has it.
+    /// Returns `None` if the search continues, and otherwise the reason why it has ended.
     async fn step(&mut self, admin: &AdminClient) -> Option<MessageSearchEndReason> {
-        // A cursor is refilled as soon as its buffer runs empty, and an empty cursor ranks lowest.
-        // If even the highest cursor is empty, all queues have been read.
+        // Find the cursor with the newest buffered message. A buffer is refilled as soon as it runs
+        // empty, so an empty buffer means that its queue has been read completely. If all buffers
+        // are empty, the search is complete.
         let newest = self
             .cursors
             .iter_mut()
@@ -325,19 +334,22 @@ impl<T: Default> RunningMessageSearch<T> {
             return Some(MessageSearchEndReason::Time);
         }
 
-        // Take the message. If the refill fails, report the broker and give up the rest of this
-        // queue.
+        // Take the message, and refill the buffer if it is empty now. If the refill fails, list the
+        // broker as missing, and skip the rest of this queue.
         let message = cursor.buffered.pop()?;
         if cursor.buffered.is_empty()
             && let Err(error) = cursor.fill(admin, BATCH).await
         {
-            let missing = &mut self.results.missing;
-            missing.add(&cursor.queue.broker_name, error.code().is_some());
+            let was_refused = error.code().is_some();
+            self.results
+                .missing
+                .add(&cursor.queue.broker_name, was_refused);
             cursor.unread_end_offset = cursor.min_offset;
         }
 
-        // Count the messages with the same store time, because a search is resumed by that time and
-        // count. A resumed search skips the messages that its earlier part has read.
+        // A search can continue where an earlier search has stopped. Several messages may share a
+        // store time, so that position consists of a store time and the number of messages read at
+        // that time. Track this position, and skip the messages that the earlier search has read.
         if message.store_timestamp != self.last_store_ms {
             self.last_store_ms = message.store_timestamp;
             self.read_count_at_last_store_ms = 0;
@@ -410,7 +422,9 @@ impl AdminClient {
         Ok(message.filter(|message| message.topic == topic))
     }
 
-    /// Finds the messages with this unique id, offset id or key on the brokers that respond.
+    /// Finds the messages whose unique id, offset id or key is `id`. Brokers that fail are listed
+    /// in `missing` in the results.
+    ///
     /// `to_row` converts a broker name and a message to the row that is kept in the results.
     pub async fn look_up<T: Default>(
         &self,
@@ -427,25 +441,33 @@ impl AdminClient {
         }
         let responses = join_all(lookups).await;
 
-        // The map sorts the rows, newest first, and removes a message that was found in more than
-        // one way.
+        // Collect the rows in a map whose key sorts them newest first. The key also identifies the
+        // message, so a message that was found both by id and by key appears only once.
         let mut results = MessageSearchResults::default();
         let mut rows = BTreeMap::new();
         for (broker, response) in route.broker_datas.iter().zip(responses) {
-            let name = &broker.broker_name;
+            let broker_name = &broker.broker_name;
             match response {
-                Ok(messages) => rows.extend(messages.iter().map(|m| {
-                    let rank = (Reverse(m.store_timestamp), name, m.queue_id, m.queue_offset);
-                    (rank, to_row(name, m))
+                Ok(messages) => rows.extend(messages.iter().map(|message| {
+                    let sort_key = (
+                        Reverse(message.store_timestamp),
+                        broker_name,
+                        message.queue_id,
+                        message.queue_offset,
+                    );
+                    (sort_key, to_row(broker_name, message))
                 })),
-                Err(error) => results.missing.add(name, error.code().is_some()),
+                Err(error) => {
+                    let was_refused = error.code().is_some();
+                    results.missing.add(broker_name, was_refused);
+                }
             }
         }
 
         results.read = rows.len();
         results.messages = rows.into_values().collect();
 
-        // The index may have more matches than were requested.
+        // If the limit was reached, the brokers may have further matches.
         if results.read >= max_matches {
             results.end = MessageSearchEndReason::Most;
         }

@@ -97,23 +97,24 @@ impl AdminClient {
         }
     }
 
-    /// Writes the `orderConf` of the topic `name` to the name servers. It lists the write queue
-    /// count of each broker, as in `broker-a:4;broker-b:4`.
+    /// Writes the `orderConf` of the topic `name` to the name servers. The `orderConf` has one
+    /// entry per broker with that broker's number of write queues, as in `broker-a:4;broker-b:4`.
     ///
-    /// `ordered` has the address and the topic config of each broker that needs an entry. Returns
-    /// the entries of these brokers only, even if `update` also keeps the stored entries of others.
+    /// `config_by_address` has the address and the topic config of each broker that needs an entry.
+    /// `mode` says whether the stored entries of other brokers are kept. The returned string has
+    /// only the entries of the brokers in `config_by_address`.
     async fn write_order_conf(
         &self,
         name: &str,
-        ordered: &[(&str, &TopicConfig)],
-        update: OrderConfUpdateMode,
+        config_by_address: &[(&str, &TopicConfig)],
+        mode: OrderConfUpdateMode,
     ) -> Result<String> {
-        // The entries name brokers, but `ordered` has addresses, so look up the names.
+        // An entry needs the broker's name, so look up the name that belongs to each address.
         let mut queue_count_by_broker = BTreeMap::new();
         for (broker, address) in self.masters(None).await? {
-            if let Some((_, topic)) = ordered
+            if let Some((_, topic)) = config_by_address
                 .iter()
-                .find(|(ordered_address, _)| *ordered_address == address)
+                .find(|(config_address, _)| *config_address == address)
             {
                 queue_count_by_broker.insert(broker, topic.write_queue_nums);
             }
@@ -123,19 +124,20 @@ impl AdminClient {
             .iter()
             .map(|(broker, queues)| format!("{broker}:{queues}"))
             .collect();
-        let new_entries = entries.join(";");
+        let new_entries_text = entries.join(";");
 
-        if update == OrderConfUpdateMode::Merge
+        // For a merge, add the stored entries of all other brokers.
+        if mode == OrderConfUpdateMode::Merge
             && let Some(stored_conf) = self.get_kv(ORDER_TOPIC_CONFIG, name).await?
         {
             let broker_of = |entry: &str| Some(entry.split_once(':')?.0.to_owned());
-            let is_other_broker = |entry: &&str| {
+            let is_entry_of_other_broker = |entry: &&str| {
                 broker_of(entry).is_some_and(|b| !queue_count_by_broker.contains_key(&b))
             };
             entries.extend(
                 stored_conf
                     .split(';')
-                    .filter(is_other_broker)
+                    .filter(is_entry_of_other_broker)
                     .map(str::to_owned),
             );
             entries.sort_by_key(|entry| broker_of(entry));
@@ -143,7 +145,7 @@ impl AdminClient {
 
         self.put_kv(ORDER_TOPIC_CONFIG, name, &entries.join(";"))
             .await?;
-        Ok(new_entries)
+        Ok(new_entries_text)
     }
 
     /// Deletes a topic on these masters. If they all succeed, it then deletes the topic's route for

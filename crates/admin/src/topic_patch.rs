@@ -73,14 +73,16 @@ impl TopicConfigPatch {
             (None, None) => after.read_queue_nums.max(after.write_queue_nums),
         };
 
+        // The patch replaces only the read and write bits of the permission.
         if let Some(perm) = self.perm {
             after.perm = (after.perm & !(PERM_READ | PERM_WRITE)) | perm;
         }
         after.order |= self.order || has_order_conf;
         after.attributes.extend(self.attributes.clone());
 
-        // The broker's `orderConf` entry holds its number of write queues. Write the entry if the
-        // patch asks for order, sets that number, or creates the topic here.
+        // The topic's `orderConf` has an entry for each broker, which holds the broker's number of
+        // write queues. For an ordered topic, write this entry if the patch turns ordering on, sets
+        // the number of write queues, or creates the topic on this broker.
         let writes_order_conf =
             after.order && (self.order || self.write_queues.is_some() || before.is_none());
         BrokerTopicConfigDiff {
@@ -141,9 +143,12 @@ impl AdminClient {
 
     /// Computes what a patch would do on each of these masters, without changing anything.
     ///
-    /// A master that lacks the topic starts from the config of the first master that has it, or
-    /// else from `default`, which also gives the topic name. A patch that changes only the
-    /// permission does not create an existing topic on additional masters.
+    /// On a master that lacks the topic, the patch is applied to a template. The template is the
+    /// config of the first master that has the topic, or else `default`. The topic's name always
+    /// comes from `default`.
+    ///
+    /// A patch that changes only the permission skips the masters that lack the topic, unless no
+    /// master has it.
     pub async fn plan_topic_patch(
         &self,
         masters: &[String],
@@ -156,11 +161,12 @@ impl AdminClient {
         let is_new_topic = configs.iter().all(Option::is_none);
         let creates_where_missing = !patch.is_only_perm() || is_new_topic;
         let changes_write_queues =
-            patch.write_queues.is_some() || creates_where_missing && configs.contains(&None);
+            patch.write_queues.is_some() || (creates_where_missing && configs.contains(&None));
 
-        // If write queues change, the `orderConf` of an ordered topic must change too. Ask the name
-        // servers whether the topic has one, because a broker's order flag lags behind. Without a
-        // name server, the flag alone decides.
+        // An ordered topic has an `orderConf` in the name servers, which lists its write queues and
+        // must change with them. Ask the name servers whether this topic has an `orderConf`,
+        // because the `order` flag in a broker's config can be outdated. If no name server is
+        // configured, only that flag counts.
         let has_order_conf = !is_new_topic
             && changes_write_queues
             && match self.get_kv(ORDER_TOPIC_CONFIG, &default.topic_name).await {
@@ -168,14 +174,14 @@ impl AdminClient {
                 order_conf => order_conf?.is_some(),
             };
 
-        let change = |(address, before): (&String, _)| {
+        let diff_for_master = |(address, before): (&String, _)| {
             patch.diff_for_broker(address, before, &template, has_order_conf)
         };
-        let affected = masters
+        let affected_masters = masters
             .iter()
             .zip(configs)
             .filter(|(_, before)| creates_where_missing || before.is_some());
-        Ok(affected.map(change).collect())
+        Ok(affected_masters.map(diff_for_master).collect())
     }
 
     /// Applies the changes from [`AdminClient::plan_topic_patch`]. A broker that is down keeps its

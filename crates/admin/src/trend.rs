@@ -150,28 +150,28 @@ fn is_retry(queue: &MessageQueue) -> bool {
 }
 
 impl ConsumerGroupHistory {
-    /// Adds a sample, which consists of the statistics of **all** masters, each with the time of
-    /// its response in milliseconds.
+    /// Adds a sample to the history. `reports` must have one item for **every** master: the time of
+    /// the master's response in milliseconds, and the statistics in that response.
     ///
     /// A sample that follows the previous one too closely is ignored. The history restarts if the
     /// set of queues has changed or an offset has moved backwards.
     pub fn record<'a>(&mut self, reports: impl IntoIterator<Item = (i64, &'a ConsumeStats)>) {
-        let mut rows = Vec::new();
+        let mut queue_samples = Vec::new();
         for (at_ms, stats) in reports {
-            rows.extend(stats.offset_table.iter().map(|(queue, offsets)| {
-                let sample = QueueSample {
+            queue_samples.extend(stats.offset_table.iter().map(|(queue, offsets)| {
+                let queue_sample = QueueSample {
                     at_ms,
                     end: offsets.broker_offset,
                     delivered: offsets.pull_offset.unwrap_or(offsets.consumer_offset),
                     committed: offsets.consumer_offset,
                 };
-                (queue, sample)
+                (queue, queue_sample)
             }));
         }
 
         // Sort by queue, so that an index means the same queue in every sample.
-        rows.sort_by_key(|(queue, _)| *queue);
-        let (queues, sample): (Vec<_>, Vec<_>) = rows.into_iter().unzip();
+        queue_samples.sort_by_key(|(queue, _)| *queue);
+        let (queues, sample): (Vec<_>, Vec<_>) = queue_samples.into_iter().unzip();
 
         if !self.queues.iter().eq(queues.iter().copied()) {
             self.queues = queues.into_iter().cloned().collect();
@@ -189,7 +189,8 @@ impl ConsumerGroupHistory {
             }
         }
 
-        // Drop expired samples, but keep one, so that the new sample can be compared with it.
+        // Drop the samples that are older than `MAX_WINDOW_MS`. Always keep one old sample, so that
+        // the new sample has something to be compared with.
         while self.samples.len() > 1 && span_ms(&self.samples[0], &sample) > MAX_WINDOW_MS {
             self.samples.pop_front();
         }
@@ -263,28 +264,31 @@ impl ConsumerGroupHistory {
         }
     }
 
-    /// Determines whether the group keeps up, mainly from the shortest window that spans
-    /// [`MIN_PACE_WINDOW`].
+    /// Determines whether the consumer group keeps up with the producers. A *window* is the time
+    /// from an earlier sample to the newest sample. The result depends mainly on the shortest
+    /// window that lasts at least [`MIN_PACE_WINDOW`].
     ///
-    /// A group is *behind* in a window if it has not cleared the backlog that it had at the start.
-    /// The result is [`ConsumerPace::Unknown`] whenever the samples do not prove a pace.
+    /// A group is *behind* in a window if it has not yet consumed the backlog that it had at the
+    /// start of that window. The result is [`ConsumerPace::Unknown`] whenever the samples do not
+    /// prove a pace.
     fn pace(&self) -> ConsumerPace {
-        let Some((_, window_start)) = self.pace_windows().next() else {
+        let Some((_, start_sample)) = self.pace_windows().next() else {
             return ConsumerPace::Unknown;
         };
 
-        let overall = self.change_since(window_start, |queue, _, _| !is_retry(queue));
+        let overall = self.change_since(start_sample, |queue, _, _| !is_retry(queue));
         if overall.is_behind() && overall.consumed == 0 {
             return ConsumerPace::Stalled;
         }
 
-        // Leave out the queues whose offset is held back by one unacknowledged message, because
-        // they would make a fast group look slow.
-        let flowing = self.flowing_change_since(window_start);
+        // One unacknowledged message can hold back the offset of a whole queue, which would make a
+        // fast group look slow. So `flowing` leaves out such queues.
+        let flowing = self.flowing_change_since(start_sample);
         if !flowing.is_behind() {
-            // Clearing the backlog normally means that the group keeps up. But a slow group clears
-            // it too if the window is long, or if it has only just become slow. So the pace stays
-            // unknown if the lag has grown, and is larger than one pending commit can explain.
+            // The group has consumed its old backlog, which normally means that it keeps up. But a
+            // slow group also manages that if the window is long, or if the group has only just
+            // become slow. So the pace is unknown if the lag has grown and is large. The lag is
+            // large if it exceeds what is produced between two commits.
             let produced_per_commit = flowing.produced_per_second * COMMIT_INTERVAL.as_secs_f64();
             let is_lag_large = flowing.lag_after > produced_per_commit as i64 + MIN_LAG;
             let has_lag_grown = flowing.lag_after > flowing.lag_before + MIN_LAG;
@@ -300,11 +304,12 @@ impl ConsumerGroupHistory {
             return ConsumerPace::CatchingUp;
         }
 
-        // The work of the last `COMMIT_INTERVAL` may not be committed yet, so even a fast group may
-        // show only `committed_share` of the producers' rate. A window proves that the group is
-        // slow if its rate is below that. Longer windows can prove smaller differences.
-        let is_proven_slow = self.pace_windows().any(|(window_ms, before)| {
-            let change = self.flowing_change_since(before);
+        // The work of the last `COMMIT_INTERVAL` may not be committed yet. So even a fast group may
+        // appear to consume at only `committed_share` of the producers' rate. A window in which the
+        // group's rate is even lower proves that the group is slow. Try all windows, because
+        // `committed_share` is closer to 1 in a longer window.
+        let is_proven_slow = self.pace_windows().any(|(window_ms, earlier_sample)| {
+            let change = self.flowing_change_since(earlier_sample);
             let committed_share = 1.0 - COMMIT_INTERVAL.as_secs_f64() * 1000.0 / window_ms as f64;
             change.is_behind()
                 && change.consumed_per_second < change.produced_per_second * committed_share

@@ -1045,7 +1045,7 @@ impl BrokerConfig {
         }
     }
 
-    /// Sets the keys of the file at `path`, whose content is `bytes`. Returns warnings about
+    /// Applies the settings in `bytes`, the content of the file at `path`. Returns warnings about
     /// unknown keys, and about invalid values that were replaced with a fallback.
     ///
     /// # Errors
@@ -1078,8 +1078,8 @@ impl BrokerConfig {
             }
         }
 
-        // Apache's broker writes all its defaults into the file. Summarize the unknown keys that
-        // still have their default in one warning, instead of one warning for each.
+        // Apache's broker writes all its defaults into the file, including many keys that are
+        // unknown here. Unknown keys that still have Apache's default value share a single warning.
         if let Some(first) = unknown_at_default.first() {
             let effect = format!(
                 "keys of Apache's broker that are set to their defaults have no effect here ({} in total, beginning with {})",
@@ -1266,8 +1266,9 @@ pub fn parse_delay_levels(text: &str) -> Option<Vec<Duration>> {
 
 /// Returns the properties file `text` with `changes` applied.
 ///
-/// Each change replaces the last entry of its key, under the current or the old name, or is
-/// appended if there is none. Other lines are kept, and so are comments if the file is UTF-8.
+/// A change replaces the last entry that has its key, or a former name of that key. If there is no
+/// such entry, the change is appended. All other entries are kept. Comments are kept only if the
+/// file is UTF-8.
 ///
 /// # Errors
 ///
@@ -1279,8 +1280,8 @@ pub fn merge_file<'a>(
     let original = Properties::parse(text)?;
     let mut lines: Vec<String> = match std::str::from_utf8(text) {
         Ok(text) => text.lines().map(str::to_owned).collect(),
-        // The file is ISO-8859-1, but the result is UTF-8. Rewrite its entries with escapes for
-        // non-ASCII characters, which mean the same in both encodings.
+        // The file is ISO-8859-1, but the result must be UTF-8. So rewrite the entries with escapes
+        // for non-ASCII characters. Escapes mean the same in both encodings.
         Err(_) => properties::write(original.iter().map(|p| (p.key.as_str(), p.value.as_str())))
             .lines()
             .map(str::to_owned)
@@ -1290,16 +1291,16 @@ pub fn merge_file<'a>(
     // Parse again, so that the line numbers refer to `lines`.
     let entries = Properties::parse(lines.join("\n").as_bytes())?;
     for (key, value) in changes {
-        let line = properties::write([(key, value)]).trim_end().to_owned();
-        let is_same_key = |name: &str| {
-            name == key
+        let new_line = properties::write([(key, value)]).trim_end().to_owned();
+        let is_same_key = |entry_key: &str| {
+            entry_key == key
                 || RENAMED_KEYS
                     .iter()
-                    .any(|(old, new)| *old == name && *new == key)
+                    .any(|(old, new)| *old == entry_key && *new == key)
         };
         match entries.iter().filter(|p| is_same_key(&p.key)).last() {
-            Some(property) => replace_entry(&mut lines, property.line - 1, line),
-            None => lines.push(line),
+            Some(property) => replace_entry(&mut lines, property.line - 1, new_line),
+            None => lines.push(new_line),
         }
     }
 

@@ -59,16 +59,17 @@ impl LauncherArgs {
         }
     }
 
-    /// Handles one argument: passes it on in `args`, records it in another field, or drops it with
-    /// a warning.
+    /// Handles the command-line argument `word`. An argument for the program's own parser is added
+    /// to `self.args`. Proxy options and system properties are recorded in their own fields. An
+    /// argument without effect is dropped with a warning.
     ///
-    /// An option that has a value takes the value from `remaining`. `variable` reads an environment
-    /// variable.
+    /// An option that has a value takes that value from `remaining`. `read_env` reads an
+    /// environment variable.
     fn add_argument(
         &mut self,
         word: OsString,
         remaining: &mut impl Iterator<Item = OsString>,
-        variable: &impl Fn(&str) -> Option<String>,
+        read_env: &impl Fn(&str) -> Option<String>,
     ) -> Result<(), JvmOptionsError> {
         // Option names are ASCII, so a lossy copy is enough to recognize them. The original `word`
         // is passed on, so that the bytes of values stay unchanged.
@@ -78,7 +79,7 @@ impl LauncherArgs {
         if is_one_of(FILE_OPTIONS) || is_one_of(BROKER_CONFIG_OPTIONS) {
             self.args.push("-c".into());
             self.args
-                .extend(remaining.next().map(|file| path(file, variable)));
+                .extend(remaining.next().map(|file| path(file, read_env)));
         } else if is_one_of(ADDRESS_OPTIONS) {
             self.args.push(word);
             self.args.extend(remaining.next().map(unquoted));
@@ -88,12 +89,13 @@ impl LauncherArgs {
             let value = remaining.next().unwrap_or_default();
             self.is_proxy_enabled = true;
             if is_one_of(&["-pc", "--proxyConfigPath"]) {
-                self.proxy_config = Some(path(value, variable).into());
+                self.proxy_config = Some(path(value, read_env).into());
             } else {
                 self.proxy_mode = Some(unquoted(value).to_string_lossy().into_owned());
             }
         } else if self.properties.add("command line", &text)? {
-            // The argument was a `-D` option that takes effect, and `add` has recorded it.
+            // The argument was a `-D` option that takes effect, and `properties.add` has recorded
+            // it.
         } else if is_jvm_option(&text) {
             if is_one_of(JVM_OPTIONS_WITH_VALUE) {
                 remaining.next();
@@ -143,35 +145,41 @@ const JVM_OPTION_PREFIXES: &[&str] = &["-X", "-D", "-javaagent", "-agent", "-ea"
 const JVM_FLAGS: &[&str] = &["-server", "-client"];
 const JVM_OPTIONS_WITH_VALUE: &[&str] = &["-cp", "-classpath"];
 
-/// Parses a command line, whose first word is the program's name. Returns the arguments for the
-/// program's own option parser, without shells, JVM options and proxy options. `variable` reads an
-/// environment variable.
+/// Parses a command line that may have been written for Apache's Java programs. Its first word is
+/// the program's name. `read_env` reads an environment variable.
+///
+/// The result has the arguments for this program's own option parser. Wrapping shell commands, JVM
+/// options and proxy options are removed from those arguments.
 ///
 /// # Errors
 ///
 /// See [`CommandLineError`].
 pub fn read(
     words: impl IntoIterator<Item = OsString>,
-    variable: impl Fn(&str) -> Option<String>,
+    read_env: impl Fn(&str) -> Option<String>,
 ) -> Result<LauncherArgs, CommandLineError> {
-    let (mut properties, warnings) = JvmSystemProperties::from_environment(&variable)?;
-    properties.default_directories(&variable);
+    let (mut properties, warnings) = JvmSystemProperties::from_environment(&read_env)?;
+    properties.default_directories(&read_env);
     let mut parsed = LauncherArgs {
         properties,
         warnings,
         ..LauncherArgs::default()
     };
 
-    // Find the start script, which may have an alias or be wrapped in a shell command.
+    // The first argument may name one of Apache's start scripts, such as `mqbroker`. Replace an
+    // alias with the script's real name. If a shell command wraps the script, remove the wrapper.
     let mut words = Vec::from_iter(words);
-    if let Some(first) = words.get_mut(1)
-        && let Some((_, script)) = SCRIPT_ALIASES.iter().find(|(alias, _)| first == alias)
+    if let Some(first_argument) = words.get_mut(1)
+        && let Some((_, script)) = SCRIPT_ALIASES
+            .iter()
+            .find(|(alias, _)| first_argument == alias)
     {
-        *first = script.into();
+        *first_argument = script.into();
     }
-    let mut command = start_command::unwrap(words, &variable)?.into_iter();
+    let mut command = start_command::unwrap(words, &read_env)?.into_iter();
 
-    // The command begins with the start script if there is one, and otherwise with the program.
+    // The command now begins with the name of the start script if there is one, and otherwise with
+    // the name of the program.
     parsed.args.extend(command.next());
     parsed.script = parsed
         .args
@@ -185,7 +193,7 @@ pub fn read(
         .map(with_two_dashes)
         .flat_map(split_option_value);
     while let Some(word) = arguments.next() {
-        parsed.add_argument(word, &mut arguments, &variable)?;
+        parsed.add_argument(word, &mut arguments, &read_env)?;
     }
     Ok(parsed)
 }

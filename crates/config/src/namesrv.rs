@@ -245,9 +245,9 @@ impl NamesrvConfig {
         KEYS.iter().map(|key| (key.name, key.value(self))).collect()
     }
 
-    /// Loads the configuration, and returns it with warnings about the file. The environment
-    /// overrides the file, which overrides the defaults. `environment` reads an environment
-    /// variable.
+    /// Loads the configuration, and returns it with warnings about the file. Environment variables
+    /// override the file, and the file overrides the defaults. `environment` looks up a variable by
+    /// name.
     ///
     /// # Errors
     ///
@@ -278,6 +278,7 @@ impl NamesrvConfig {
         for (key, value) in
             properties::from_environment(KEYS.iter().map(|key| key.name), environment)
         {
+            // A port that is set explicitly no longer counts as the default.
             if key == HTTP_PORT {
                 config.http_port_by_default = false;
             }
@@ -291,8 +292,8 @@ impl NamesrvConfig {
         Ok((config, warnings))
     }
 
-    /// Sets the keys of a config file, and records the file's hash. Returns warnings about unknown
-    /// keys and invalid numbers. Any other invalid value is an error.
+    /// Applies the settings in the config file at `path`, and records the file's hash. Returns
+    /// warnings about unknown keys and invalid numbers. Any other invalid value is an error.
     fn apply_file(&mut self, path: &Path) -> Result<Vec<NamesrvConfigWarning>, NamesrvConfigError> {
         let bytes = std::fs::read(path).map_err(|source| NamesrvConfigError::Unreadable {
             path: path.to_owned(),
@@ -315,7 +316,7 @@ impl NamesrvConfig {
         for property in properties.iter() {
             let key = property.key.as_str();
             let location = format!("{}, line {}: ", path.display(), property.line);
-            let is_number = find_key(key)
+            let expects_number = find_key(key)
                 .is_some_and(|definition| definition.type_name == <u64 as ConfigValue>::TYPE);
             match self.set(key, &property.value) {
                 Ok(is_known) => {
@@ -323,9 +324,10 @@ impl NamesrvConfig {
                         warnings.push(unknown_key(key, &location));
                     }
                 }
-                // Upstream silently keeps the default (`MixAll.properties2Object`), so existing
-                // files contain invalid numbers. Keep the default too, but warn.
-                Err(source) if is_number => warnings.push(NamesrvConfigWarning(format!(
+                // For an invalid number, upstream silently keeps the default
+                // (`MixAll.properties2Object`). So existing files may contain invalid numbers. Keep
+                // the default too, but warn.
+                Err(source) if expects_number => warnings.push(NamesrvConfigWarning(format!(
                     "{location}{source}; the default is used, as in Apache RocketMQ"
                 ))),
                 Err(source) => {
@@ -340,8 +342,8 @@ impl NamesrvConfig {
         Ok(warnings)
     }
 
-    /// Returns the configuration after an `UPDATE_NAMESRV_CONFIG` request, which is applied
-    /// completely or not at all. Unknown keys are returned as warnings.
+    /// Returns the configuration that results from an `UPDATE_NAMESRV_CONFIG` request. The request
+    /// is applied completely or not at all. Also returns a warning for each unknown key.
     ///
     /// # Errors
     ///
@@ -350,7 +352,7 @@ impl NamesrvConfig {
         &self,
         properties: &Properties,
     ) -> Result<(Self, Vec<NamesrvConfigWarning>), ConfigUpdateError> {
-        let mut next = self.clone();
+        let mut new_config = self.clone();
         let mut warnings = Vec::new();
         for property in properties.iter() {
             let key = property.key.as_str();
@@ -360,22 +362,24 @@ impl NamesrvConfig {
                 return Err(ConfigUpdateError::BlackListed);
             }
 
-            let is_known = next.set(key, &property.value)?;
+            let is_known = new_config.set(key, &property.value)?;
             if !is_known && !IGNORED_KEYS.contains(&key) {
-                warnings.push(unknown_key(key, ""));
+                // A request has no file and line to which the warning could point.
+                let location = "";
+                warnings.push(unknown_key(key, location));
             }
 
-            // A key that is read only at startup may appear in the request, if its value is
-            // unchanged.
+            // A key that is read only at startup may appear in the request, but only with its
+            // current value.
             let needs_restart = find_key(key).is_some_and(|definition| {
                 definition.mutability == ConfigKeyMutability::AtStart
-                    && definition.value(self) != definition.value(&next)
+                    && definition.value(self) != definition.value(&new_config)
             });
             if needs_restart {
                 return Err(ConfigUpdateError::Static(key.to_owned()));
             }
         }
-        Ok((next, warnings))
+        Ok((new_config, warnings))
     }
 
     /// The text of `docs/namesrv-keys.md`, printed by `mqnamesrv --keys`.
@@ -396,7 +400,8 @@ impl NamesrvConfig {
             );
         }
 
-        // `configHash` is not a setting, so users need not know that it is ignored.
+        // List the keys that are accepted but ignored. `configHash` is left out, because it is not
+        // a setting that users would write.
         let ignored_keys: Vec<&str> = IGNORED_KEYS
             .iter()
             .copied()

@@ -36,7 +36,8 @@ pub struct Properties {
 }
 
 impl Properties {
-    /// Parses UTF-8, or ISO-8859-1 if the bytes are not valid UTF-8.
+    /// Parses a properties file. The bytes are decoded as UTF-8, or as ISO-8859-1 if they are not
+    /// valid UTF-8.
     ///
     /// # Errors
     ///
@@ -52,26 +53,29 @@ impl Properties {
             .split('\n')
             .map(|l| l.strip_suffix('\r').unwrap_or(l))
             .enumerate();
-        while let Some((index, first)) = lines.next() {
-            let line = index + 1;
-            let first = first.trim_start_matches(is_blank);
-            if first.is_empty() || first.starts_with(['#', '!']) {
+        while let Some((index, first_line)) = lines.next() {
+            let line_number = index + 1;
+            let first_line = first_line.trim_start_matches(is_blank);
+            if first_line.is_empty() || first_line.starts_with(['#', '!']) {
                 continue;
             }
 
             // Join the continuation lines: a trailing backslash continues the entry on the next
             // line.
-            let mut logical_line = first.to_owned();
+            let mut logical_line = first_line.to_owned();
             while ends_with_odd_backslashes(&logical_line) {
                 logical_line.pop();
                 match lines.next() {
-                    Some((_, next)) => logical_line.push_str(next.trim_start_matches(is_blank)),
+                    Some((_, next_line)) => {
+                        logical_line.push_str(next_line.trim_start_matches(is_blank))
+                    }
                     None => break,
                 }
             }
 
-            // The last value of a key wins, so drop an earlier entry.
-            let property = split(&logical_line, line)?;
+            // If a key occurs more than once, its last value wins, so drop any earlier entry with
+            // this key.
+            let property = split(&logical_line, line_number)?;
             entries.retain(|p| p.key != property.key);
             entries.push(property);
         }
@@ -134,15 +138,15 @@ fn split(logical_line: &str, line: usize) -> Result<Property, PropertiesParseErr
     })
 }
 
-/// Resolves the backslash escapes in a key or a value. `line` is used only in errors.
-fn unescape(text: &str, line: usize) -> Result<String, PropertiesParseError> {
+/// Resolves the backslash escapes in a key or a value. `line_number` is used only in errors.
+fn unescape(text: &str, line_number: usize) -> Result<String, PropertiesParseError> {
     if !text.contains('\\') {
         return Ok(text.to_owned());
     }
 
-    // A `\u` escape is a UTF-16 code unit, and some characters need two of them. So collect the
+    // A `\u` escape is a UTF-16 code unit, and some characters need two code units. So collect the
     // text as UTF-16, and convert it at the end.
-    let mut units: Vec<u16> = Vec::with_capacity(text.len());
+    let mut code_units: Vec<u16> = Vec::with_capacity(text.len());
     let mut chars = text.chars();
     while let Some(c) = chars.next() {
         let decoded = if c == '\\' {
@@ -152,18 +156,19 @@ fn unescape(text: &str, line: usize) -> Result<String, PropertiesParseError> {
                 Some('r') => '\r',
                 Some('f') => '\x0c',
                 Some('u') => {
-                    units.push(read_code_unit(&mut chars, line)?);
+                    code_units.push(read_code_unit(&mut chars, line_number)?);
                     continue;
                 }
                 Some(other) => other,
+                // A backslash at the very end is dropped.
                 None => break,
             }
         } else {
             c
         };
-        units.extend_from_slice(decoded.encode_utf16(&mut [0; 2]));
+        code_units.extend_from_slice(decoded.encode_utf16(&mut [0; 2]));
     }
-    Ok(String::from_utf16_lossy(&units))
+    Ok(String::from_utf16_lossy(&code_units))
 }
 
 /// Reads the four hexadecimal digits of a `\u` escape.

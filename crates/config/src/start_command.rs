@@ -96,50 +96,55 @@ pub fn unwrap(
     }
 }
 
-/// Skips the shells and wrappers at the start of `words`, until it reaches a start script.
+/// Skips the shells and wrapper programs at the start of the command line `words`. Returns the
+/// start script that follows them, with its arguments. Fails if the command runs anything else.
+///
+/// `lookup_variable` returns the value of an environment variable.
 fn skip_to_script(
     words: &[OsString],
-    variable: &impl Fn(&str) -> Option<String>,
+    lookup_variable: &impl Fn(&str) -> Option<String>,
 ) -> Result<Vec<OsString>, StartCommandError> {
     let needs_shell = || {
         let command = words.join(OsStr::new(" "));
         StartCommandError::NeedsShell(command.to_string_lossy().into_owned())
     };
 
-    let (first, rest) = words.split_first().ok_or_else(needs_shell)?;
-    if script(first).is_some() {
+    let (program, arguments) = words.split_first().ok_or_else(needs_shell)?;
+    if script(program).is_some() {
         return Ok(words.to_vec());
     }
-    if match_file_name(first, SHELLS)
-        .or(match_file_name(first, WRAPPERS))
-        .is_none()
-    {
+    let is_shell_or_wrapper = match_file_name(program, SHELLS)
+        .or(match_file_name(program, WRAPPERS))
+        .is_some();
+    if !is_shell_or_wrapper {
         return Err(needs_shell());
     }
 
-    // With the flag `-c`, the next word is the text of a shell script.
-    let flags = rest
+    // Skip the program's flags. If they include `-c`, the next word is a text of shell commands.
+    // Otherwise the remaining words are the command that the program runs.
+    let flags = arguments
         .iter()
         .map_while(|word| word.to_str()?.strip_prefix('-'));
     let has_c_flag = flags.clone().any(|letters| letters.contains('c'));
-    match &rest[flags.count()..] {
+    match &arguments[flags.count()..] {
         [] => Err(needs_shell()),
-        [text, ..] if has_c_flag => from_shell_text(&text.to_string_lossy(), variable),
-        command => skip_to_script(command, variable),
+        [text, ..] if has_c_flag => from_shell_text(&text.to_string_lossy(), lookup_variable),
+        command => skip_to_script(command, lookup_variable),
     }
 }
 
-/// Finds the only start script in the text of a `sh -c` command, and returns it with its arguments.
+/// Finds the call of a RocketMQ start script in `text`, the argument of `sh -c`. Returns the script
+/// followed by its arguments. `lookup_variable` returns the value of an environment variable.
 ///
-/// Commands in [`SKIPPABLE_COMMANDS`], such as `sleep`, are skipped. Any other command needs a
-/// real shell, and is an error.
+/// `text` must call exactly one start script. Commands in [`SKIPPABLE_COMMANDS`], such as `sleep`,
+/// are skipped. Any other command is an error, because it needs a real shell.
 fn from_shell_text(
     text: &str,
-    variable: &impl Fn(&str) -> Option<String>,
+    lookup_variable: &impl Fn(&str) -> Option<String>,
 ) -> Result<Vec<OsString>, StartCommandError> {
     let needs_shell = |part: &str| StartCommandError::NeedsShell(part.trim().to_owned());
     let mut start_command = None;
-    let mut first_skipped = None;
+    let mut first_skipped_command = None;
 
     for command in split_commands(text) {
         let has_substitution = command.contains("$(") || command.contains('`');
@@ -154,18 +159,18 @@ fn from_shell_text(
         // A command that redirects its output may write a file, so it cannot be skipped.
         let has_redirection = command.contains('>');
         if SKIPPABLE_COMMANDS.contains(&program.as_str()) && !has_redirection {
-            first_skipped = first_skipped.or(Some(command));
+            first_skipped_command = first_skipped_command.or(Some(command));
             continue;
         }
 
-        // This command must be the start script. Drop the empty words that line continuations
-        // leave, and expand the variables.
+        // Any other command must call the start script. Expand its variables, and drop the empty
+        // words that a backslash at the end of a line produces.
         let expanded_words: Vec<OsString> = words
             .iter()
             .filter(|word| !word.is_empty())
-            .map(|word| expand(word, variable).into())
+            .map(|word| expand(word, lookup_variable).into())
             .collect();
-        let script_words = skip_to_script(&expanded_words, variable)?;
+        let script_words = skip_to_script(&expanded_words, lookup_variable)?;
         if start_command.is_some() {
             return Err(StartCommandError::SeveralPrograms);
         }
@@ -176,7 +181,7 @@ fn from_shell_text(
 
     // Unlike a server, mqadmin may depend on a skipped command, such as a `sleep` that waits for
     // the broker. So for mqadmin, a skipped command is an error.
-    if let Some(command) = first_skipped
+    if let Some(command) = first_skipped_command
         && script(&script_words[0]) == Some("mqadmin")
     {
         return Err(needs_shell(command));

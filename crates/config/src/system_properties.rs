@@ -106,8 +106,11 @@ impl JvmSystemProperties {
         }
     }
 
-    /// Records one JVM option, and returns whether it has an effect here: only `-Dname=value` with
-    /// a known name does. `source` says where the option was set, for the error message.
+    /// Records a JVM option if it has the form `-Dname=value` and this program knows the property
+    /// `name`. Returns whether the option was recorded.
+    ///
+    /// An option that refers to a file of further options is an error. `source` says where the
+    /// option was set, for that error's message.
     pub(crate) fn add(
         &mut self,
         source: &'static str,
@@ -120,9 +123,10 @@ impl JvmSystemProperties {
             return Ok(false);
         };
 
+        // `-Dname` without a value sets the property to the empty string.
         let (name, value) = property.split_once('=').unwrap_or((property, ""));
 
-        // The JDK's TLS properties are aliases for upstream's.
+        // Treat the JDK's TLS properties as aliases for the corresponding RocketMQ properties.
         let name = match name {
             "jdk.tls.server.protocols" => "tls.protocols",
             "jdk.tls.server.cipherSuites" => "tls.ciphers",

@@ -30,19 +30,19 @@ struct Status {
 }
 
 /// Starts a thread that answers health checks with the result of `probe` until the process ends.
-/// Each answer also carries the `name_server` address, which other processes of the container read
-/// with [`name_server`].
+/// Each answer also carries the address in `name_server`. Other processes of the container get that
+/// address by calling the function [`name_server`].
 ///
-/// Does nothing outside of our images, or in a process of `docker exec`.
+/// Does nothing outside of RocketCluster's container images, or in a process that `docker exec` has
+/// started.
 pub fn serve<E: Display>(
     name_server: Option<String>,
     probe: impl Fn() -> Result<(), E> + Send + 'static,
 ) {
-    // `getppid` returns `None` if the parent is outside of the container, which identifies a
-    // process of `docker exec`. The container's first process has no visible parent either, so it
-    // is recognized by its id.
-    let is_main_process = std::process::id() == 1 || rustix::process::getppid().is_some();
-    if !crate::is_in_image() || !is_main_process {
+    // `getppid` returns `None` if the parent is outside of the container. That is true for a
+    // process of `docker exec`, but also for the container's first process, which has the id 1.
+    let is_docker_exec = std::process::id() != 1 && rustix::process::getppid().is_none();
+    if !crate::is_in_image() || is_docker_exec {
         return;
     }
 
@@ -70,7 +70,8 @@ pub fn serve<E: Display>(
 
     match spawn_result {
         Ok(_) => {}
-        // Under `rocketctl up`, the supervisor of the servers answers the checks.
+        // Under `rocketctl up`, the process that supervises the servers already listens at this
+        // address and answers the checks.
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
         Err(error) => tracing::warn!("the container's health check will fail: {error}"),
     }

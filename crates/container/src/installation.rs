@@ -77,13 +77,16 @@ pub fn sample_broker_config(path: &Path) -> Option<[(&'static str, &'static str)
     sample(path.to_str()?)
 }
 
-/// Returns the settings of the sample at `path`, or `None` if Apache's image has no such sample.
+/// Apache's image ships sample broker configuration files. Returns the settings of the sample file
+/// at `path`, or `None` if the image has no such file.
 ///
-/// The samples are in the installation's `conf` directory, and are named like
-/// `2m-2s-sync/broker-a.properties` for a master and `2m-2s-sync/broker-a-s.properties` for its
+/// The sample files are in the `conf` directory of the RocketMQ installation. They are named like
+/// `2m-2s-sync/broker-a.properties` for a master, and `2m-2s-sync/broker-a-s.properties` for its
 /// slave.
 fn sample(path: &str) -> Option<[(&'static str, &'static str); 4]> {
-    let (installation, file) = path.rsplit_once("/conf/")?;
+    let (installation, path_in_conf) = path.rsplit_once("/conf/")?;
+
+    // The path may name the installation directory literally, or by one of these aliases.
     let aliases = ["..", "$ROCKETMQ_HOME", "${ROCKETMQ_HOME}"];
     let directory = Path::new(installation);
     let is_apache_directory = directory.starts_with(HOME) && is_installation(directory);
@@ -91,15 +94,15 @@ fn sample(path: &str) -> Option<[(&'static str, &'static str); 4]> {
         return None;
     }
 
-    // The default `broker.conf` has the same settings as the first master without slaves.
-    let (mode, file_name) = match file {
+    // The default `broker.conf` has the same settings as `broker-a` in the layout without slaves.
+    let (layout, file_name) = match path_in_conf {
         "broker.conf" => ("2m-noslave", "broker-a.properties"),
-        _ => file.split_once('/')?,
+        _ => path_in_conf.split_once('/')?,
     };
-    let (name, suffix) = ["broker-a", "broker-b"]
+    let (broker_name, suffix) = ["broker-a", "broker-b"]
         .into_iter()
-        .find_map(|name| Some((name, file_name.strip_prefix(name)?)))?;
-    let (id, role) = match (mode, suffix) {
+        .find_map(|broker_name| Some((broker_name, file_name.strip_prefix(broker_name)?)))?;
+    let (broker_id, role) = match (layout, suffix) {
         ("2m-noslave" | "2m-2s-async", ".properties") => ("0", "ASYNC_MASTER"),
         ("2m-2s-sync", ".properties") => ("0", "SYNC_MASTER"),
         ("2m-2s-async" | "2m-2s-sync", "-s.properties") => ("1", "SLAVE"),
@@ -107,8 +110,8 @@ fn sample(path: &str) -> Option<[(&'static str, &'static str); 4]> {
     };
 
     Some([
-        ("brokerName", name),
-        ("brokerId", id),
+        ("brokerName", broker_name),
+        ("brokerId", broker_id),
         ("brokerRole", role),
         ("fileReservedTime", "48"),
     ])

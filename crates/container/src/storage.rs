@@ -15,7 +15,8 @@ pub struct UnwritablePath {
     remedy: String,
 }
 
-/// Checks that this process may write or create `path`, without changing anything.
+/// Checks that this process may write to `path`, or may create it. The check does not change the
+/// file system.
 ///
 /// # Errors
 ///
@@ -24,8 +25,9 @@ pub struct UnwritablePath {
 pub fn check_writable(path: &Path) -> Result<(), UnwritablePath> {
     let path = absolute(path);
 
-    // If `path` does not exist yet, what matters is the directory in which it would be created.
-    let Some((existing_ancestor, metadata)) = path
+    // Find the nearest path that exists: `path` itself, or else the ancestor directory in which it
+    // would be created.
+    let Some((existing_path, metadata)) = path
         .ancestors()
         .find_map(|path| Some((path, path.metadata().ok()?)))
     else {
@@ -35,13 +37,15 @@ pub fn check_writable(path: &Path) -> Result<(), UnwritablePath> {
     let user = rustix::process::getuid().as_raw();
     let ownership = format!(
         "{} has the owner {} and the mode {:o}",
-        existing_ancestor.display(),
+        existing_path.display(),
         metadata.uid(),
         metadata.mode() & 0o7777
     );
 
-    let access = rustix::fs::access(existing_ancestor, Access::WRITE_OK);
-    let remedy = match (access, crate::is_in_image()) {
+    let access = rustix::fs::access(existing_path, Access::WRITE_OK);
+    // The advice depends on whether the process runs in one of this project's container images.
+    let is_in_image = crate::is_in_image();
+    let remedy = match (access, is_in_image) {
         (Err(Errno::ROFS), true) => "it is read-only. Mount a writable volume there".to_owned(),
         (Err(Errno::ROFS), false) => "it is read-only. Choose another directory".to_owned(),
         (Err(Errno::ACCESS), true) => format!(

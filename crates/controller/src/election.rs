@@ -180,8 +180,9 @@ impl Controller {
         }
     }
 
-    /// Records a heartbeat that arrived on `connection` as the session of its member, and returns
-    /// the member's id. If the heartbeat has the id 0, an id is assigned here.
+    /// Records a heartbeat that arrived on `connection`, and returns the id of the member that sent
+    /// it. The heartbeat creates or replaces that member's session. A member without an id sends
+    /// the id 0, and is assigned an id here.
     ///
     /// # Errors
     ///
@@ -203,13 +204,14 @@ impl Controller {
             .entry(report.broker_name.clone())
             .or_default()
             .replicas;
-        let is_listed = |id: &ReplicaId| {
+        let is_committed_member = |id: &ReplicaId| {
             committed_state.is_some_and(|committed_state| committed_state.members.contains_key(id))
         };
-        members.retain(|id, member| is_listed(id) || !member.is_silent(now));
+        members.retain(|id, member| is_committed_member(id) || !member.is_silent(now));
         check_cluster(committed_state, members, &report.cluster)?;
 
-        // Collect all known members. A session's addresses are newer than the committed ones.
+        // Collect the addresses of all known members. The addresses in a member's last heartbeat
+        // override those in the committed state.
         let mut addresses_by_id = committed_state
             .map(|committed_state| committed_state.members.clone())
             .unwrap_or_default();
@@ -217,7 +219,8 @@ impl Controller {
             addresses_by_id.insert(*id, member.last_heartbeat.addresses.clone());
         }
 
-        // A member without an id gets the one that its addresses had before, or else the next one.
+        // A member without an id gets the id of the known member with the same addresses. If there
+        // is no such member, it gets the highest known id plus one.
         let needs_assigned_id = report.id == 0;
         if needs_assigned_id {
             let previous_entry = addresses_by_id
@@ -229,21 +232,26 @@ impl Controller {
             };
         }
 
-        // Decide whether this heartbeat may replace the session that holds the id, or add a new
-        // one.
+        // Decide whether to accept the heartbeat. `existing` is the session that already has its
+        // id.
         let id = report.id;
         let is_same_process =
-            |old: &ReplicaHeartbeatSession| old.last_heartbeat.session == report.session;
+            |existing: &ReplicaHeartbeatSession| existing.last_heartbeat.session == report.session;
         match members.get(&id) {
-            Some(old) if is_same_process(old) && old.last_heartbeat.sequence > report.sequence => {
+            Some(existing)
+                if is_same_process(existing)
+                    && existing.last_heartbeat.sequence > report.sequence =>
+            {
                 return Err(HeartbeatRejectionReason::Outdated);
             }
-            // Until the committed state lists an assigned id, a member with a configured or stored
-            // id may take it over.
-            Some(old)
-                if old.is_id_assigned_by_controller && !needs_assigned_id && !is_listed(&id) => {}
-            Some(old) if !is_same_process(old) && old.is_alive(now) => {
-                let address = old.last_heartbeat.addresses.for_brokers.clone();
+            // The controller has assigned this id to the existing session, but has not committed it
+            // yet. A member that brings the same id from its configuration or store takes it over.
+            Some(existing)
+                if existing.is_id_assigned_by_controller
+                    && !needs_assigned_id
+                    && !is_committed_member(&id) => {}
+            Some(existing) if !is_same_process(existing) && existing.is_alive(now) => {
+                let address = existing.last_heartbeat.addresses.for_brokers.clone();
                 return Err(HeartbeatRejectionReason::DuplicateId { id, address });
             }
             _ if !addresses_by_id.contains_key(&id) && addresses_by_id.len() >= MAX_MEMBERS => {
@@ -353,7 +361,7 @@ impl Controller {
         }
     }
 
-    /// The status of all groups that have a committed state or a live member.
+    /// Returns the status of all broker groups that have a committed state or a live member.
     pub fn status(
         &self,
         table: &BrokerGroupStateTable,
@@ -365,7 +373,8 @@ impl Controller {
         let group_status = |name: &String| {
             let view = self.view(table, name, now);
 
-            // A group without a committed state or a live member has no cluster, and is left out.
+            // Take the cluster's name from the committed state, or else from a live member. A group
+            // that has neither is left out.
             let cluster = view
                 .committed_state
                 .map(|row| &row.cluster)
@@ -380,7 +389,9 @@ impl Controller {
                 cluster: cluster.clone(),
                 broker_name: name.clone(),
                 state: view.committed_state.cloned(),
-                members: members.map(|(id, m)| (*id, liveness(m))).collect(),
+                members: members
+                    .map(|(id, member)| (*id, liveness(member)))
+                    .collect(),
                 problem: view.problem(),
             })
         };
@@ -388,8 +399,8 @@ impl Controller {
         names.into_iter().filter_map(group_status).collect()
     }
 
-    /// Promotes `target` to master or, without a target, the best member that is not the master
-    /// now.
+    /// Promotes `target` to master. Without a target, promotes the best member other than the
+    /// current master.
     ///
     /// An eligible member (see `is_eligible`) takes over without loss, and the caller only has to
     /// wait. Any other member needs a forced election, which the caller must commit. `now` is on
@@ -397,8 +408,9 @@ impl Controller {
     ///
     /// # Errors
     ///
-    /// If the group is unknown, or the member is not running, cannot serve as master, or is not
-    /// eligible. `accept_loss` overrides the last condition while the group has no working master.
+    /// Fails if the group is unknown, or if the member is not running or cannot serve as master.
+    /// Also fails if the member is not eligible, unless `accept_loss` is set and the group has no
+    /// working master.
     pub fn promote(
         &mut self,
         table: &BrokerGroupStateTable,
@@ -419,7 +431,7 @@ impl Controller {
         let is_eligible = |report: &ReplicaHeartbeat| {
             group_state.is_some_and(|group_state| is_eligible(group_state, report))
         };
-        let report = match target {
+        let successor = match target {
             Some(id) => view
                 .live_heartbeats()
                 .find(|report| report.id == id)
@@ -431,17 +443,18 @@ impl Controller {
                 .ok_or(ControllerAdminError::NoSuccessor)?,
         };
 
-        let id = report.id;
+        let id = successor.id;
         if master.is_some_and(|master| master.id == id) {
+            // The member is the master already, so the caller's wait ends at once.
             return Ok(MasterPromotionOutcome::Awaited(id));
         }
-        if !report.may_lead {
+        if !successor.may_lead {
             return Err(ControllerAdminError::MayNotLead(id));
         }
 
         // An eligible member takes over by a switchover, which the next heartbeats carry out.
         if let Some(group_state) = group_state
-            && is_eligible(report)
+            && is_eligible(successor)
         {
             let request = PendingMasterSwitchover {
                 successor: id,
@@ -459,17 +472,20 @@ impl Controller {
         if let Some(master) = master
             && !view.is_master_stuck()
         {
-            let bytes = master.max_phy_offset.saturating_sub(report.max_phy_offset);
+            let bytes = master
+                .max_phy_offset
+                .saturating_sub(successor.max_phy_offset);
             return Err(ControllerAdminError::Behind { id, bytes });
         }
-        let loss = view.estimated_loss(report);
+        let loss = view.estimated_loss(successor);
         if !accept_loss {
             return Err(ControllerAdminError::WouldLose { id, loss });
         }
 
-        // A member that has not reported may have seen a higher epoch and version than we know of.
-        // Skip far ahead, so that it does not take the new state for a stale one.
-        let mut next = view.elect(report, ElectionReason::Forced, now_ms);
+        // A member that has not reported may have seen a higher epoch and version than the
+        // controller knows of. Raise both numbers by a large gap, so that such a member does not
+        // mistake the new state for a stale one.
+        let mut next = view.elect(successor, ElectionReason::Forced, now_ms);
         let has_reported = |id| view.sessions.replicas.contains_key(id);
         let have_all_reported =
             group_state.is_some_and(|group_state| group_state.members.keys().all(has_reported));
@@ -700,34 +716,36 @@ impl<'a> BrokerGroupElectionView<'a> {
 
     /// Returns the member to elect now and the reason, or `None` if no election is due or possible.
     fn winner(&self) -> Option<(&'a ReplicaHeartbeat, ElectionReason)> {
-        // The fallback when no member is known to have all confirmed messages. It needs every
-        // member's report, and logs of the same origin, so that the logs can be compared.
+        // This is the fallback when no member is known to have all confirmed messages. The logs can
+        // be compared only if every member has reported and all logs have the same origin.
         let elect_longest_log = |reason| {
             let best = self
                 .live_heartbeats()
                 .max_by_key(|report| self.log_rank(report))?;
-            (self.missing_member_count() == 0 && !self.has_several_logs()).then_some((best, reason))
+            let can_compare_logs = self.missing_member_count() == 0 && !self.has_several_logs();
+            can_compare_logs.then_some((best, reason))
         };
 
         // A group without a current state gets its first master.
-        let Some(row) = self.current_state() else {
+        let Some(state) = self.current_state() else {
             return elect_longest_log(ElectionReason::Created);
         };
 
-        // Prefer an eligible member, whose election loses no confirmed message. It is a candidate
-        // only if the master is known to have stopped serving (`vacancy_reason`), or if both it and
-        // the controller have lost the master.
-        let vacancy = self.vacancy_reason(row);
-        let requested_id = self.requested_successor(row);
+        // Prefer an eligible member, that is, one whose election loses no confirmed message. Such a
+        // member may replace the master in two cases:
+        // - The master is known to have stopped serving. `vacancy` then has the reason.
+        // - Both that member and the controller have lost contact with the master.
+        let vacancy = self.vacancy_reason(state);
+        let requested_id = self.requested_successor(state);
         let has_resigned = vacancy == Some(ElectionReason::MasterResigned);
         let is_following =
             |report: &ReplicaHeartbeat| report.activity == ReplicaActivityInEpoch::Following;
-        let best = self
+        let best_eligible = self
             .live_heartbeats()
-            .filter(|report| is_eligible(row, report))
-            .filter(|report| vacancy.is_some() || self.has_lost_master(row, report))
+            .filter(|report| is_eligible(state, report))
+            .filter(|report| vacancy.is_some() || self.has_lost_master(state, report))
             .max_by_key(|report| {
-                let is_not_resigning = !has_resigned || report.id != row.master;
+                let is_not_resigning = !has_resigned || report.id != state.master;
                 let is_requested = requested_id == Some(report.id);
 
                 // The criteria, most important first.
@@ -739,15 +757,17 @@ impl<'a> BrokerGroupElectionView<'a> {
                 )
             });
 
-        match (best, vacancy) {
+        match (best_eligible, vacancy) {
             // The master has resigned in favour of the successor that was requested.
-            (Some(best), _) if has_resigned && requested_id == Some(best.id) => {
-                Some((best, ElectionReason::Requested))
+            (Some(best_eligible), _) if has_resigned && requested_id == Some(best_eligible.id) => {
+                Some((best_eligible, ElectionReason::Requested))
             }
-            (Some(best), _) => Some((best, vacancy.unwrap_or(ElectionReason::MasterLost))),
+            (Some(best_eligible), _) => {
+                Some((best_eligible, vacancy.unwrap_or(ElectionReason::MasterLost)))
+            }
             // The master has stopped serving and no member is eligible, so fall back to the longest
-            // log. Wait until no slave follows any more: a follower's log may be longer than it has
-            // reported.
+            // log. Wait until no slave is following the old master, because a following slave's log
+            // may have grown since its last report.
             (None, Some(_)) if !self.live_heartbeats().any(is_following) => {
                 elect_longest_log(ElectionReason::LongestLog)
             }
@@ -769,45 +789,49 @@ impl<'a> BrokerGroupElectionView<'a> {
                 .map(|member| &member.last_heartbeat)
         };
 
-        // The new epoch and version must exceed all that are committed or that a member has seen.
-        let committed_epoch = self.committed_state.map_or(0, |row| row.epoch);
+        // The new epoch must exceed the committed epoch and every epoch that a member has seen. The
+        // same holds for the new version.
+        let committed_epoch = self.committed_state.map_or(0, |state| state.epoch);
         let highest_epoch = reports()
             .map(|report| report.seen_epoch.max(report.last_epoch))
             .fold(committed_epoch, u64::max);
-        let committed_version = self.committed_state.map_or(0, |row| row.version);
+        let committed_version = self.committed_state.map_or(0, |state| state.version);
         let highest_version = reports()
             .map(|report| report.seen_state_version)
             .fold(committed_version, u64::max);
 
-        // After a clean election, whose winner has all confirmed messages, the in-sync set is kept,
-        // and its dead or ineligible members are marked as leaving. After any other election, only
-        // the winner is in sync.
+        // An election is clean if its winner has all confirmed messages. A clean election keeps the
+        // in-sync set, and marks the dead or ineligible members of that set as leaving. After any
+        // other election, only the winner is in sync.
         let mut in_sync = BTreeSet::from([winner.id]);
         let mut leaving_in_sync = BTreeSet::new();
-        if let Some(row) = self.current_state()
+        if let Some(state) = self.current_state()
             && reason.is_clean()
         {
-            let stays = |id: &ReplicaId| {
+            let is_alive_and_eligible = |id: &ReplicaId| {
                 self.live_heartbeats()
-                    .any(|r| r.id == *id && is_eligible(row, r))
+                    .any(|report| report.id == *id && is_eligible(state, report))
             };
-            in_sync.extend(&row.in_sync);
-            leaving_in_sync.extend(row.in_sync.iter().filter(|id| !stays(id)));
+            in_sync.extend(&state.in_sync);
+            leaving_in_sync.extend(state.in_sync.iter().filter(|id| !is_alive_and_eligible(id)));
         }
 
         // Keep all committed members, and add or update the live ones.
         let mut members = self
             .committed_state
-            .map(|r| r.members.clone())
+            .map(|state| state.members.clone())
             .unwrap_or_default();
-        members.extend(self.live_heartbeats().map(|r| (r.id, r.addresses.clone())));
+        members.extend(
+            self.live_heartbeats()
+                .map(|report| (report.id, report.addresses.clone())),
+        );
 
         BrokerGroupState {
             cluster: winner.cluster.clone(),
             broker_name: self.broker_name.to_owned(),
             version: highest_version + 1,
-            // A winner whose store was never part of a group starts a new log, with its random
-            // session number as the id.
+            // If the winner's store was never part of a group, the winner starts a new log. Its
+            // random session number becomes the id of that log.
             log_id: winner.log_id.unwrap_or(winner.session),
             epoch: highest_epoch + 1,
             master: winner.id,
@@ -818,43 +842,46 @@ impl<'a> BrokerGroupElectionView<'a> {
             members,
             election: MasterElectionRecord {
                 reason,
-                previous_master: self.committed_state.map(|row| row.master),
+                previous_master: self.committed_state.map(|state| state.master),
                 time_ms: now_ms,
             },
         }
     }
 
-    /// Returns the next version of `current_state`, with the current members and the master's
-    /// proposed in-sync set, or `None` if there is nothing to commit.
-    fn updated_state(&self, row: &BrokerGroupState) -> Option<BrokerGroupState> {
-        let mut next = row.clone();
-        next.members
-            .extend(self.live_heartbeats().map(|r| (r.id, r.addresses.clone())));
+    /// Returns the version that follows the group state `current`, updated with the live members
+    /// and with the in-sync set that the master proposes. Returns `None` if there is nothing to
+    /// commit.
+    fn updated_state(&self, current: &BrokerGroupState) -> Option<BrokerGroupState> {
+        let mut next = current.clone();
+        next.members.extend(
+            self.live_heartbeats()
+                .map(|report| (report.id, report.addresses.clone())),
+        );
 
         // Accept a proposal only from a master that has seen the current version.
-        let master = self
-            .master(row)
-            .filter(|r| r.seen_state_version == row.version);
-        let proposal = master.and_then(|master| master.proposed_in_sync.as_ref());
+        let up_to_date_master = self
+            .master(current)
+            .filter(|report| report.seen_state_version == current.version);
+        let proposal = up_to_date_master.and_then(|master| master.proposed_in_sync.as_ref());
         if let Some(proposal) = proposal {
             let is_member = |id: &ReplicaId| next.members.contains_key(id);
             let proposed = proposal.iter().copied().filter(is_member);
-            next.in_sync = proposed.chain([row.master]).collect();
+            next.in_sync = proposed.chain([current.master]).collect();
             next.leaving_in_sync.clear();
         }
 
-        // Drop a member that was removed or replaced. Otherwise an election by the longest log, for
-        // example after a power cut, would wait forever for that member's report.
-        if let Some(master) = master
+        // Drop a member that was removed or replaced. Some elections, for example after a power
+        // cut, compare the logs of all members, and would wait forever for that member's report.
+        if let Some(master) = up_to_date_master
             && let Some(id) = self.surplus_member(&next, master.replicas.max(1))
         {
             next.members.remove(&id);
         }
 
-        // A proposal always gets a new version, even if nothing changes: that is how the master
-        // learns that it was decided.
-        (next != *row || proposal.is_some()).then(|| BrokerGroupState {
-            version: row.version + 1,
+        // A proposal always leads to a new version, even if nothing changes. The new version tells
+        // the master that its proposal has been handled.
+        (next != *current || proposal.is_some()).then(|| BrokerGroupState {
+            version: current.version + 1,
             ..next
         })
     }
@@ -926,61 +953,60 @@ impl<'a> BrokerGroupElectionView<'a> {
         ForcedElectionLostBytes(longest_end.map(|end| end.saturating_sub(report.max_phy_offset)))
     }
 
-    /// Describes why the group has no working master, and the remedy. Returns `None` if it has one,
-    /// or if the master may still report to this new leader.
+    /// Describes why the group has no working master, and the remedy. Returns `None` if the group
+    /// has a working master. Also returns `None` if this controller has only just become the
+    /// leader, and the master may not have found it yet.
     fn problem(&self) -> Option<String> {
         let name = self.broker_name;
-        let missing = protocol::wording::plural(self.missing_member_count(), "member");
-        let remedy = format!("or accept a loss with `rocketctl promote {name} --accept-loss`");
+        let missing_members = protocol::wording::plural(self.missing_member_count(), "member");
+        let last_resort = format!("or accept a loss with `rocketctl promote {name} --accept-loss`");
 
         let needs_election = self
             .current_state()
-            .is_none_or(|row| self.vacancy_reason(row).is_some());
+            .is_none_or(|state| self.vacancy_reason(state).is_some());
         if needs_election && self.has_several_logs() {
             return Some(format!(
                 "the members have logs of different origin, for example from a backup or from fixed roles: choose one with `rocketctl promote {name} --to MEMBER --accept-loss`"
             ));
         }
-        let Some(row) = self.current_state() else {
+        let Some(state) = self.current_state() else {
             return Some(format!(
-                "the first election needs all members, and lacks the report of {missing}: start them all, {remedy}"
+                "the first election needs all members, and lacks the report of {missing_members}: start them all, {last_resort}"
             ));
         };
 
-        let master = row.member_name(row.master);
+        let master = state.member_name(state.master);
         if self.is_master_stuck() {
             return Some(format!(
-                "only {master} is in sync, and it cannot serve: free or repair its disk, {remedy}"
+                "only {master} is in sync, and it cannot serve: free or repair its disk, {last_resort}"
             ));
         }
 
         let may_still_report =
-            !self.sessions.replicas.contains_key(&row.master) && self.is_new_leader(row);
-        if self.master(row).is_some() || may_still_report {
+            !self.sessions.replicas.contains_key(&state.master) && self.is_new_leader(state);
+        if self.master(state).is_some() || may_still_report {
             return None;
         }
 
-        // The master is missing, and no successor was elected. Either an eligible member has not
-        // lost the master yet, or the running in-sync members are not eligible, or none is running.
-        Some(
-            if self
-                .live_heartbeats()
-                .any(|report| is_eligible(row, report))
-            {
-                format!("{master}, the master, does not reach the controller")
-            } else if self
-                .live_heartbeats()
-                .any(|report| row.in_sync.contains(&report.id))
-            {
-                format!(
-                    "the running in-sync members may have lost data in a power cut or with their volumes, and the group lacks {missing}: start them all, {remedy}"
-                )
-            } else {
-                format!(
-                    "{master}, the master, is gone, and no running member is in sync: start it, {remedy}"
-                )
-            },
-        )
+        // The master is missing, and no successor was elected. Find out why.
+        let has_eligible_member = self
+            .live_heartbeats()
+            .any(|report| is_eligible(state, report));
+        let has_in_sync_member = self
+            .live_heartbeats()
+            .any(|report| state.in_sync.contains(&report.id));
+        Some(if has_eligible_member {
+            // That member would have been elected if it had lost contact with the master, too.
+            format!("{master}, the master, does not reach the controller")
+        } else if has_in_sync_member {
+            format!(
+                "the running in-sync members may have lost data in a power cut or with their volumes, and the group lacks {missing_members}: start them all, {last_resort}"
+            )
+        } else {
+            format!(
+                "{master}, the master, is gone, and no running member is in sync: start it, {last_resort}"
+            )
+        })
     }
 
     /// Returns the change that replaces the committed state with `state`; `None` deletes the group.

@@ -222,12 +222,13 @@ impl SyncStateSetTracker {
     /// Decides which slaves join or leave the in-sync set, and proposes the resulting set unless a
     /// proposal is pending. Returns true if there is a new proposal.
     ///
-    /// A slave enters the set in two steps. Once its lag is small, it is *joining*: the master
-    /// waits for its acknowledgements. Once it also has everything that was confirmed, it is
-    /// proposed.
+    /// A slave enters the set in two steps. Once its lag is small, the slave is *joining*: the
+    /// master waits for its acknowledgements. Once the slave has also reached the confirm offset,
+    /// it is included in the next proposal.
     ///
-    /// `hold_confirm` is called when the master starts waiting for a slave after having been alone.
-    /// It must prevent later appends from being confirmed, and return the end of the log.
+    /// A master that waits for no slave is *alone*. `hold_confirm` is called when the master stops
+    /// being alone. The callback must prevent later appends from being confirmed, and return the
+    /// end of the log.
     pub fn review(&mut self, now: Duration, hold_confirm: impl FnOnce() -> u64) -> bool {
         let max_lag = self.election_timeout.duration();
         let was_alone = self.awaited().next().is_none();
@@ -244,8 +245,9 @@ impl SyncStateSetTracker {
                 !self.committed_set.contains(id) && slave.lags_less_than(allowed_lag, now);
         }
 
-        // A master that was alone has confirmed its whole log without updating `confirm_offset`.
-        // Update it now, so that the joining slave must reach that end before it is proposed.
+        // While the master was alone, its whole log counted as confirmed, but `confirm_offset` was
+        // not updated. Raise `confirm_offset` to the end of the log, so that the joining slave must
+        // reach that end before it is proposed.
         if was_alone && self.awaited().next().is_some() {
             self.confirm_offset = self.confirm_offset.max(hold_confirm());
         }
@@ -255,12 +257,14 @@ impl SyncStateSetTracker {
             return false;
         }
 
-        // Propose the master and all members and joined slaves that keep up, if that is a change.
+        // The next set consists of the master and the slaves that keep up. Each of these slaves
+        // must be a member already, or have finished joining. Propose the next set if it differs
+        // from the committed set.
         let belongs_in_set = |id, slave: &SlaveProgress| {
             let is_member = self.committed_set.contains(id);
-            let has_joined =
+            let has_finished_joining =
                 slave.is_joining_sync_state_set && slave.acked_offset >= self.confirm_offset;
-            slave.lags_less_than(max_lag, now) && (is_member || has_joined)
+            slave.lags_less_than(max_lag, now) && (is_member || has_finished_joining)
         };
         let next_set: BTreeSet<_> = self
             .slaves
@@ -286,9 +290,9 @@ impl SyncStateSetTracker {
                 .is_some_and(|end| end + timeout < now)
     }
 
-    /// Advances the confirm offset and returns the current limits. `required` is the minimum number
-    /// of in-sync members, including the master.
-    pub fn marks(&mut self, required: usize) -> MasterWatermarks {
+    /// Advances the confirm offset, and returns the limits on what the master may deliver and
+    /// acknowledge. `min_in_sync` is the required number of in-sync members, including the master.
+    pub fn marks(&mut self, min_in_sync: usize) -> MasterWatermarks {
         // Nothing is confirmed until every awaited slave has acknowledged it.
         let min_acked_offset = self.awaited().map(|slave| slave.acked_offset).min();
         debug_assert!(
@@ -302,17 +306,21 @@ impl SyncStateSetTracker {
             "the master waits for every member that could be elected"
         );
         self.confirm_offset = self.confirm_offset.max(min_acked_offset.unwrap_or(0));
-        let has_enough_in_sync = 1 + self.awaited().count() >= required;
+        let has_enough_in_sync = 1 + self.awaited().count() >= min_in_sync;
 
-        // Either the controller or all awaited slaves together renew the lease, so the slaves'
-        // oldest confirmation applies. It is `None` if one of them has not confirmed any heartbeat.
-        let confirmed_by_slaves_at = self.awaited().map(|slave| slave.lease_confirmed_at).min();
-        let confirmed_at = confirmed_by_slaves_at
-            .flatten()
-            .max(self.lease_confirmed_by_controller_at);
+        // The master's lease is renewed when the controller confirms a heartbeat, or when all
+        // awaited slaves have confirmed one. So among the slaves, the oldest confirmation counts.
+        // The result is `None` if a slave has not confirmed any heartbeat, or if no slave is
+        // awaited.
+        let confirmed_by_slaves_at = self
+            .awaited()
+            .map(|slave| slave.lease_confirmed_at)
+            .min()
+            .flatten();
+        let lease_renewed_at = confirmed_by_slaves_at.max(self.lease_confirmed_by_controller_at);
 
-        // `min_acked_offset` is `None` if the master waits for no slave. Then no offset is held
-        // back.
+        // `min_acked_offset` is `None` if the master waits for no slave. The offsets are then
+        // `u64::MAX`, which means no limit.
         MasterWatermarks {
             confirm_offset: min_acked_offset.map_or(u64::MAX, |_| self.confirm_offset),
             min_replicas_acked_offset: if has_enough_in_sync {
@@ -321,7 +329,8 @@ impl SyncStateSetTracker {
                 0
             },
             has_enough_in_sync_replicas: has_enough_in_sync,
-            master_lease_until: confirmed_at.map(|at| at + self.election_timeout.master_lease()),
+            master_lease_until: lease_renewed_at
+                .map(|at| at + self.election_timeout.master_lease()),
         }
     }
 }

@@ -134,41 +134,46 @@ impl ReplicaStateMachine {
         self.no_master_reason.as_deref()
     }
 
-    /// Builds the next heartbeat. `log` is the range of offsets in the member's log.
+    /// Builds the next heartbeat. `log_range` is the range of offsets in the member's log.
     /// `total_replicas` is the configured size of the group; 0 or 1 means that none is configured.
     /// `may_lead` says whether the member could serve as master.
     pub fn report(
         &mut self,
-        log: Range<u64>,
+        log_range: Range<u64>,
         total_replicas: usize,
         may_lead: bool,
         now: Duration,
     ) -> ReplicaHeartbeat {
         self.apply_timeouts(now);
 
-        // The controller may act on a report of a lost master even if its response never arrives,
-        // so the flag stays set until a later heartbeat is answered.
+        // Remember whether the previous heartbeat reported the master as lost. The controller may
+        // act on that report even if its response never arrives. So the flag stays set until the
+        // controller answers a later heartbeat.
         self.has_reported_master_lost |= matches!(
             self.last_sent_heartbeat.activity,
             ReplicaActivityInEpoch::MasterRefused | ReplicaActivityInEpoch::MasterSilent
         );
 
-        let replicas = match total_replicas {
-            0 | 1 => self.inferred_replica_count(&log),
+        let replica_count = match total_replicas {
+            0 | 1 => self.inferred_replica_count(&log_range),
             configured => configured,
         };
-        let state = self.broker_group_state.as_ref();
+        let group_state = self.broker_group_state.as_ref();
 
         // The member's identity and activity carry over from the previous heartbeat.
         self.last_sent_heartbeat = ReplicaHeartbeat {
             sequence: self.last_sent_heartbeat.sequence + 1,
-            replicas,
+            replicas: replica_count,
             log_id: self.persisted_state.log_id,
-            last_epoch: self.epochs.epoch_at(log.end),
-            max_phy_offset: if log.is_empty() { 0 } else { log.end },
+            last_epoch: self.epochs.epoch_at(log_range.end),
+            max_phy_offset: if log_range.is_empty() {
+                0
+            } else {
+                log_range.end
+            },
             is_trusted: self.persisted_state.is_trusted,
             may_lead,
-            seen_epoch: state.map_or(self.epochs.highest(), |state| state.epoch),
+            seen_epoch: group_state.map_or(self.epochs.highest(), |group_state| group_state.epoch),
             seen_state_version: self.persisted_state.seen_state_version,
             proposed_in_sync: self
                 .sync_state_set_tracker
@@ -211,22 +216,24 @@ impl ReplicaStateMachine {
         self.persisted_state.replica_count.max(min_count)
     }
 
-    /// Applies the controller's response to the heartbeat `sent`, which was sent at `sent_at`.
+    /// Applies the controller's response to `sent_heartbeat`, which was sent at `sent_at`.
     ///
-    /// The member adopts the group state in the response, unless that state is stale or does not
-    /// fit the member's log. A new epoch resets the member's activity, and any adopted state renews
-    /// a master's lease.
+    /// The member adopts the broker group's state from the response, unless that state is stale or
+    /// does not fit the member's log. If the state has a new epoch, the member's activity is reset.
+    /// If the member is master, adopting the state renews its lease.
     pub fn accept(
         &mut self,
-        sent: &ReplicaHeartbeat,
+        sent_heartbeat: &ReplicaHeartbeat,
         response: ReplicaHeartbeatResponse,
         sent_at: Duration,
         now: Duration,
     ) {
         use ReplicaActivityInEpoch::{Leading, MasterRefused, MasterSilent, Resigned, Waiting};
 
-        // The controller now holds `sent`, which supersedes all earlier reports of a lost master.
-        self.has_reported_master_lost = matches!(sent.activity, MasterRefused | MasterSilent);
+        // The controller has received `sent_heartbeat`, which supersedes all earlier reports of a
+        // lost master.
+        self.has_reported_master_lost =
+            matches!(sent_heartbeat.activity, MasterRefused | MasterSilent);
         self.switchover_successor = None;
         self.no_master_reason = response.problem;
         self.controller_lost_master_at = response.is_master_cut_off.then_some(now);
@@ -239,20 +246,21 @@ impl ReplicaStateMachine {
         let is_elected =
             state.master == self.id() && state.master_session == self.last_sent_heartbeat.session;
 
-        // Do not join a group whose state does not fit this member's log: the member has messages
-        // of another log, or its log has a newer epoch than the group.
-        let is_other_log = self
+        // Do not join a group whose state does not fit this member's log. That is the case if the
+        // member has messages under another log id than the group's, or if the member's log has a
+        // newer epoch than the group.
+        let has_other_log_id = self
             .persisted_state
             .log_id
             .is_some_and(|log_id| log_id != state.log_id);
-        let has_foreign_data = is_other_log && sent.max_phy_offset > 0;
+        let has_foreign_data = has_other_log_id && sent_heartbeat.max_phy_offset > 0;
         if has_foreign_data || state.epoch < self.epochs.highest() {
             self.no_master_reason = Some(
                 "this member's log is newer than the group's, or the group's log was restored or recreated. The member's log is kept: empty this member's volume to let it join".to_owned(),
             );
 
-            // The state that was adopted earlier describes a log that the group no longer has.
-            if is_other_log {
+            // The group has replaced its log, so forget the group state that was adopted earlier.
+            if has_other_log_id {
                 self.broker_group_state = None;
                 self.sync_state_set_tracker = None;
                 self.last_sent_heartbeat.activity = Waiting;
@@ -270,9 +278,9 @@ impl ReplicaStateMachine {
 
         // A new epoch ends the member's previous role.
         if state.epoch > known_epoch {
-            // A clean election relies on the winner having all confirmed messages. If this member
-            // has truncated its log since it reported that, it is no longer trusted and must resign
-            // at once.
+            // In a clean election, the controller relies on the winner having all confirmed
+            // messages. This member may have truncated its log after the heartbeat on which the
+            // election was based. It is then no longer trusted, and must resign at once.
             let may_serve = self.persisted_state.is_trusted || !state.election.reason.is_clean();
             self.last_sent_heartbeat.activity = match (is_elected, may_serve) {
                 (true, true) => Leading,
@@ -283,8 +291,8 @@ impl ReplicaStateMachine {
             self.last_heard_from_master_at = now;
         }
 
-        // Only the master has a tracker. The response renews its lease, and a new version decides
-        // its pending proposal.
+        // Only the master has a tracker of the in-sync set. The response renews the master's lease.
+        // A new version of the state also tells which in-sync set the controller has committed.
         if let Some(tracker) = &mut self.sync_state_set_tracker {
             tracker.renew_lease(sent_at);
             if state.version > known_version {

@@ -611,16 +611,17 @@ impl RegisterBrokerBody {
         Self::decode_binary(&inflated, version)
     }
 
-    /// Reads the inflated form of a compressed registration, which has these sections:
+    /// Decodes the body of a compressed registration after decompression. `version` is the version
+    /// of the broker that sent it. The body has these sections:
     ///
     /// 1. The data version, as one JSON part.
-    /// 2. The number of topics, and one text part for each.
+    /// 2. The number of topics, and one text part for each topic.
     /// 3. The filter servers, as one JSON part.
-    /// 4. In newer versions, the number of static topics, and one JSON part with the mapping of
-    ///    each.
+    /// 4. From newer brokers only: the number of static topics, and one JSON part with the queue
+    ///    mapping of each static topic.
     ///
-    /// A number is a big-endian `i32`. A *part* is its length as such a number, followed by its
-    /// bytes.
+    /// A number is a big-endian `i32`. A *part* is a number that gives a length, followed by that
+    /// many bytes.
     fn decode_binary(mut bytes: &[u8], version: i32) -> Result<Self, json::JsonError> {
         fn read_int(bytes: &mut &[u8]) -> Option<usize> {
             let (value, rest) = bytes.split_first_chunk()?;

@@ -121,7 +121,7 @@ pub(super) fn put_json_str(out: &mut BytesMut, text: &str) {
 
     out.put_u8(b'"');
 
-    // Copy the runs of bytes between the escapes in one piece each.
+    // Copy each run of bytes that need no escape in one piece.
     let bytes = text.as_bytes();
     let mut run_start = 0;
     for (index, &byte) in bytes.iter().enumerate() {
@@ -138,13 +138,14 @@ pub(super) fn put_json_str(out: &mut BytesMut, text: &str) {
             b'\n' => out.put_slice(b"\\n"),
             b'\r' => out.put_slice(b"\\r"),
             b'\t' => out.put_slice(b"\\t"),
+            // Any other control character is written as `\u00XX`.
             _ => out.put_slice(&[
                 b'\\',
                 b'u',
                 b'0',
                 b'0',
                 HEX[usize::from(byte >> 4)],
-                HEX[usize::from(byte & 15)],
+                HEX[usize::from(byte & 0x0f)],
             ]),
         }
     }
@@ -189,7 +190,7 @@ impl<'o> FrameHeaderWriter<'o> {
         let frame_start = begin_frame(out);
         match serialize_type {
             SerializeType::Json => {
-                // The object stays open for `extFields`; `end` closes it.
+                // The JSON object stays open for `extFields`. `Self::end` closes it.
                 out.put_slice(b"{\"code\":");
                 put_int(out, fixed.code);
                 out.put_slice(b",\"flag\":");
@@ -215,7 +216,7 @@ impl<'o> FrameHeaderWriter<'o> {
                 out.put_i32(remark.len() as i32);
                 out.put_slice(remark.as_bytes());
 
-                // A placeholder for the length of the ext fields, which `end` fills in.
+                // A placeholder for the length of the ext fields, which `Self::end` fills in.
                 out.put_i32(0);
             }
         }

@@ -234,8 +234,8 @@ impl<'a> RemotingHeaderView<'a> {
         })
     }
 
-    /// Parses a header in plain JSON, and stores the positions of its opaque and its ext fields in
-    /// `index`. Missing members get a default, and unknown ones are skipped.
+    /// Parses a header in plain JSON. Stores the positions of the opaque's value and of the ext
+    /// fields in `index`. Missing JSON members get a default, and unknown members are skipped.
     pub(super) fn parse_json(
         header: &'a [u8],
         index: &mut JsonHeaderFieldIndex,
@@ -266,7 +266,8 @@ impl<'a> RemotingHeaderView<'a> {
                     b"opaque" => {
                         let start = scanner.position;
                         view.opaque = scanner.int()?;
-                        index.opaque = HeaderTextSpan::new(start, scanner.position, false);
+                        let has_escapes = false;
+                        index.opaque = HeaderTextSpan::new(start, scanner.position, has_escapes);
                     }
                     b"flag" => view.flag = scanner.int()?,
                     b"version" => view.version = scanner.int()?,
@@ -299,7 +300,8 @@ impl<'a> RemotingHeaderView<'a> {
     /// ext field: length i16, key, length i32, value
     /// ```
     fn parse_binary(header: &'a [u8]) -> Result<Self, DecodeError> {
-        // `BINARY_FIXED` includes the two 4-byte lengths, which are read with their data below.
+        // Split off the fields from `code` to `flag`. `BINARY_FIXED` also counts the 4-byte lengths
+        // of the remark and of the ext fields, which are read below.
         let Some((fixed, rest)) = header.split_at_checked(BINARY_FIXED - 8) else {
             return Err(DecodeError::Truncated);
         };
@@ -317,10 +319,10 @@ impl<'a> RemotingHeaderView<'a> {
         let (ext, _) = split_i32_prefixed(rest)?;
 
         // Validate the ext fields now, so that iterating over them cannot fail.
-        let mut entries = ext;
-        while !entries.is_empty() {
-            let (_, after_key) = split_i16_prefixed(entries)?;
-            (_, entries) = split_i32_prefixed(after_key)?;
+        let mut remaining_fields = ext;
+        while !remaining_fields.is_empty() {
+            let (_, after_key) = split_i16_prefixed(remaining_fields)?;
+            (_, remaining_fields) = split_i32_prefixed(after_key)?;
         }
 
         Ok(RemotingHeaderView {
@@ -393,8 +395,9 @@ impl<'a> Iterator for ExtFieldsIter<'_, 'a> {
                     position: self.position,
                 };
 
-                // Read the next member, and repeat while its value is null. The input was
-                // validated, so the scanner fails only at its end, which ends the iteration.
+                // Read the next member of the JSON object, skipping members whose value is null.
+                // The input was validated earlier, so a scanner error only means that the input has
+                // ended, and `?` then ends the iteration.
                 loop {
                     scanner.skip_whitespace();
                     if scanner.peek() == Some(b',') {
@@ -690,7 +693,7 @@ impl<'a> JsonScanner<'a> {
 
     /// Reads and validates the value of `extFields`, and stores the positions of its members in
     /// `index`. The value must be an object, or `null` for no fields. Returns the text between the
-    /// braces.
+    /// object's braces.
     fn ext_fields(
         &mut self,
         index: &mut JsonHeaderFieldIndex,
@@ -704,7 +707,8 @@ impl<'a> JsonScanner<'a> {
             };
         }
 
-        // Read the members after the opening brace. Those with the value null are left out.
+        // Read the members after the opening brace. Try the fast path for the usual compact form
+        // first. `member` is `None` if its value is null, and such a member is not indexed.
         self.position += 1;
         let start = self.position;
         let fields = &mut index.key_and_value_spans;
@@ -716,8 +720,8 @@ impl<'a> JsonScanner<'a> {
                     None => self.general_member()?,
                 };
                 if let Some(spans) = member {
-                    // Keep counting when the index is full: a count above its capacity marks it as
-                    // unusable.
+                    // Keep counting when the index is full. A `field_count` above the index's
+                    // capacity marks the index as unusable.
                     if let Some(field) = fields.get_mut(field_count) {
                         *field = spans;
                     }
@@ -729,8 +733,8 @@ impl<'a> JsonScanner<'a> {
             }
         }
 
-        // Spans have too few bits for a very long header. Mark its index as unusable, with a count
-        // above the capacity.
+        // A span cannot represent the positions in a very long header. For such a header, mark the
+        // index as unusable in the same way, with a count above its capacity.
         index.field_count = match self.input.len() {
             ..=MAX_INDEXED_HEADER_LEN => field_count,
             _ => usize::MAX,

@@ -138,8 +138,9 @@ fn assume_written<T: Default>(written: serde_json::Result<T>) -> T {
     })
 }
 
-/// Writes compact JSON in fastjson's dialect: a key that holds the JSON text of an object is
-/// written as that object, without quotes or escapes.
+/// Writes compact JSON in fastjson's dialect, which allows an object as a map key. In `value`, such
+/// a key is a string that holds the object's JSON text. That text is written as it is, without
+/// quotes or escapes.
 fn write_raw(value: &Value, out: &mut Vec<u8>) {
     match value {
         Value::Object(members) => {
@@ -149,9 +150,9 @@ fn write_raw(value: &Value, out: &mut Vec<u8>) {
                     out.push(b',');
                 }
 
-                let is_object_key =
+                let key_is_object =
                     key.starts_with('{') && serde_json::from_str::<Map<String, Value>>(key).is_ok();
-                if is_object_key {
+                if key_is_object {
                     out.extend_from_slice(key.as_bytes());
                 } else {
                     write_plain(key, out);

@@ -259,8 +259,9 @@ impl<'a> MessageRecordView<'a> {
         let reconsume_times = fields.i32()?;
         let prepared_transaction_offset = fields.i64()?;
 
-        // Body, topic and properties each follow their own length field, and together must fill the
-        // rest of the record exactly.
+        // Body, topic and properties are each preceded by their length, and together must fill the
+        // rest of the record exactly. A negative length becomes `None`, which `fields.bytes`
+        // rejects.
         let body_length = usize::try_from(fields.i32()?).ok();
         let body = fields.bytes(body_length)?;
         let topic_length = if magic == MAGIC_V1 {
@@ -443,14 +444,15 @@ impl MessageRecord<'_> {
         let size = i32::try_from(self.encoded_len())
             .map_err(|_| MessageRecordEncodeError::Body(self.body.len()))?;
 
-        // The IPv6 bits tell readers how wide each host field is, so derive them from the
-        // addresses.
-        let mut flags = self.sys_flag & !(sys_flag::BORN_HOST_V6 | sys_flag::STORE_HOST_V6);
+        // Readers learn the width of each host field from the IPv6 bits of the sys flag. Derive
+        // these bits from the addresses, so that they always match.
+        let mut encoded_sys_flag =
+            self.sys_flag & !(sys_flag::BORN_HOST_V6 | sys_flag::STORE_HOST_V6);
         if self.born_host.is_ipv6() {
-            flags |= sys_flag::BORN_HOST_V6;
+            encoded_sys_flag |= sys_flag::BORN_HOST_V6;
         }
         if self.store_host.is_ipv6() {
-            flags |= sys_flag::STORE_HOST_V6;
+            encoded_sys_flag |= sys_flag::STORE_HOST_V6;
         }
 
         out.reserve(size as usize);
@@ -464,7 +466,7 @@ impl MessageRecord<'_> {
         out.extend_from_slice(&self.flag.to_be_bytes());
         out.extend_from_slice(&self.queue_offset.to_be_bytes());
         out.extend_from_slice(&self.physical_offset.to_be_bytes());
-        out.extend_from_slice(&flags.to_be_bytes());
+        out.extend_from_slice(&encoded_sys_flag.to_be_bytes());
         out.extend_from_slice(&self.born_timestamp.to_be_bytes());
         put_host(out, self.born_host);
         out.extend_from_slice(&self.store_timestamp.to_be_bytes());
@@ -472,7 +474,7 @@ impl MessageRecord<'_> {
         out.extend_from_slice(&self.reconsume_times.to_be_bytes());
         out.extend_from_slice(&self.prepared_transaction_offset.to_be_bytes());
 
-        // Body, topic and properties each follow their own length field.
+        // Body, topic and properties are each preceded by their length.
         out.extend_from_slice(&(self.body.len() as i32).to_be_bytes());
         out.extend_from_slice(self.body);
         if has_long_topic {
@@ -506,27 +508,28 @@ pub const NAME_VALUE_SEPARATOR: u8 = 1;
 /// Ends a property. The last property may lack it.
 pub const PROPERTY_SEPARATOR: u8 = 2;
 
-/// Returns the position of the first separator of either kind at or after `position`, or the length
+/// Returns the position of the first separator (byte 1 or 2) at or after `position`, or the length
 /// of `text` if there is none. Properties are short, so this loop is faster than calling a search
 /// function.
 #[inline]
 pub fn next_separator(text: &[u8], mut position: usize) -> usize {
-    const LOW: u64 = u64::from_ne_bytes([0x01; 8]);
-    const HIGH: u64 = u64::from_ne_bytes([0x80; 8]);
+    const ONE_IN_EACH_BYTE: u64 = u64::from_ne_bytes([0x01; 8]);
+    const HIGH_BITS: u64 = u64::from_ne_bytes([0x80; 8]);
 
     // Scan eight bytes at a time.
     while let Some(chunk) = text.get(position..).and_then(<[u8]>::first_chunk) {
         let word = u64::from_le_bytes(*chunk);
-        // The separators are the bytes 1 and 2. Subtracting 3 from every byte sets the high bit in
-        // `marks` for each byte below 3. Only the lowest mark is reliable, because a borrow can
-        // also mark the bytes above it.
-        let marks = word.wrapping_sub(3 * LOW) & !word & HIGH;
+        // Mark each byte below 3 by its high bit. Subtracting 3 sets the high bit of such a byte, and
+        // `!word` excludes the bytes whose high bit was set before. Only the first mark is reliable,
+        // because the subtraction's borrow can also mark later bytes.
+        let marks = word.wrapping_sub(3 * ONE_IN_EACH_BYTE) & !word & HIGH_BITS;
         if marks == 0 {
             position += 8;
             continue;
         }
 
-        // The marked byte is either a separator or a zero byte, which is skipped.
+        // The first marked byte is 0, 1 or 2. A zero byte is not a separator, so the scan continues
+        // after it.
         position += (marks.trailing_zeros() / 8) as usize;
         if text[position] != 0 {
             return position;

@@ -88,9 +88,10 @@ impl<'a> EscapedHeaderText<'a> {
     }
 }
 
-/// Appends `bytes` to `out` with their JSON escapes decoded. An unknown escape stands for the
-/// escaped byte itself, and half of a surrogate pair for U+FFFD. A backslash at the very end is
-/// dropped.
+/// Appends `bytes` to `out`, and decodes the JSON escapes on the way.
+///
+/// Malformed escapes are tolerated. An unknown escape such as `\q` yields the byte after the
+/// backslash. An unpaired surrogate yields U+FFFD. A backslash at the very end is dropped.
 fn unescape(mut bytes: &[u8], out: &mut Vec<u8>) {
     while let Some(index) = find_quote_or_backslash(bytes, 0) {
         out.extend_from_slice(&bytes[..index]);
@@ -101,19 +102,19 @@ fn unescape(mut bytes: &[u8], out: &mut Vec<u8>) {
             continue;
         }
 
-        let Some(&kind) = bytes.get(index + 1) else {
+        let Some(&escape_char) = bytes.get(index + 1) else {
             return;
         };
         bytes = &bytes[index + 2..];
-        match kind {
-            b'b' => out.push(8),
-            b'f' => out.push(12),
+        match escape_char {
+            b'b' => out.push(0x08), // backspace
+            b'f' => out.push(0x0C), // form feed
             b'n' => out.push(b'\n'),
             b'r' => out.push(b'\r'),
             b't' => out.push(b'\t'),
             b'u' => {
-                // Fast path for `\u0000` to `\u0009`. These include the property separators (1 and
-                // 2), which are frequent in every send request.
+                // Fast path for `\u0000` to `\u0009`. This range includes `\u0001` and `\u0002`,
+                // which separate the message properties in every send request.
                 if let Some(&[b'0', b'0', b'0', digit @ b'0'..=b'9']) = bytes.first_chunk() {
                     out.push(digit - b'0');
                     bytes = &bytes[4..];
@@ -124,27 +125,28 @@ fn unescape(mut bytes: &[u8], out: &mut Vec<u8>) {
                 // escape is a low surrogate, the two form one character.
                 let unit = hex4(bytes);
                 bytes = bytes.get(4..).unwrap_or_default();
-                let mut scalar = unit;
+                let mut code_point = unit;
                 if (0xD800..0xDC00).contains(&unit) && bytes.starts_with(b"\\u") {
                     let low = hex4(&bytes[2..]);
                     if (0xDC00..0xE000).contains(&low) {
-                        scalar = 0x10000 + ((unit - 0xD800) << 10) + (low - 0xDC00);
+                        code_point = 0x10000 + ((unit - 0xD800) << 10) + (low - 0xDC00);
                         bytes = &bytes[6..];
                     }
                 }
 
-                match scalar {
-                    0..=0x7F => out.push(scalar as u8),
+                match code_point {
+                    0..=0x7F => out.push(code_point as u8),
                     _ => {
-                        let text = char::from_u32(scalar).unwrap_or(char::REPLACEMENT_CHARACTER);
+                        let text =
+                            char::from_u32(code_point).unwrap_or(char::REPLACEMENT_CHARACTER);
                         out.extend_from_slice(text.encode_utf8(&mut [0; 4]).as_bytes());
                     }
                 }
             }
-            // fastjson 1.1, which clients of 3.x use, writes the property separators as `\1` and
-            // `\2`.
-            b'0'..=b'7' => out.push(kind - b'0'),
-            b'v' => out.push(0x0B),
+            // RocketMQ 3.x clients use fastjson 1.1, which writes the separators of message
+            // properties as `\1` and `\2`.
+            b'0'..=b'7' => out.push(escape_char - b'0'),
+            b'v' => out.push(0x0B), // vertical tab
             other => out.push(other),
         }
     }

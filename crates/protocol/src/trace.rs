@@ -100,8 +100,8 @@ impl TraceRecord {
     /// Encodes the record as its fields joined by `0x01`, followed by `0x02`. The first field is
     /// the type, which determines the other fields and their order.
     ///
-    /// A `SubBefore` record needs a `client_host`, which is its last field: Java's decoders drop
-    /// trailing empty fields, and then fail because a field is missing.
+    /// The `client_host` of a `SubBefore` record must not be empty, because it is the last field.
+    /// Java's decoders drop trailing empty fields, and then fail because a field is missing.
     pub fn encode(&self) -> String {
         let time = &self.time_ms.unwrap_or(0).to_string();
         let cost = &self.cost_ms.to_string();
@@ -170,12 +170,16 @@ impl TraceRecord {
     ///
     /// Returns `None` if the type is unknown or the record has no message id.
     fn decode(line: &str) -> Option<Self> {
-        // The longest record has 15 fields. A 16th part takes any further fields, which are
+        // The longest record has 15 fields. Any further fields end up in a 16th part, which is
         // ignored.
         let fields: Vec<&str> = line.splitn(16, FIELD_SEPARATOR).collect();
         let field = |index: usize| fields.get(index).copied().unwrap_or_default();
         let text = |index| field(index).to_owned();
         let number = |index| field(index).parse().unwrap_or(0);
+
+        // Older clients omit the offset id from a `Pub` record, so `success` comes one field earlier.
+        let lacks_offset_id = fields.len() == 13;
+        let pub_success_index = if lacks_offset_id { 12 } else { 13 };
 
         let record = match field(0) {
             "Pub" => Self {
@@ -191,9 +195,7 @@ impl TraceRecord {
                 body_bytes: number(9),
                 cost_ms: number(10),
                 message_type: number(11),
-                // Older clients omit the offset id, so their `success` field comes one position
-                // earlier.
-                success: field(if fields.len() == 13 { 12 } else { 13 }) == "true",
+                success: field(pub_success_index) == "true",
                 client_host: text(14),
                 ..Self::default()
             },

@@ -122,8 +122,8 @@ pub trait RaftEntryLog {
     /// returned `true`.
     fn append(&mut self, entry: &RaftEntryDescriptor, frame: &[u8]) -> io::Result<()>;
 
-    /// Appends an entry that Raft itself has created, rather than the send path. Called only on the
-    /// leader, while the gate is closed.
+    /// Appends an entry that Raft itself has created, as opposed to a message from the send path.
+    /// Called only on the leader, while its gate is closed, so that the send path cannot append.
     fn append_own(
         &mut self,
         index: u64,
@@ -157,11 +157,13 @@ pub trait HardStateStore {
 
 /// Whether a member may vote and acknowledge.
 ///
-/// A member that may have lost acknowledged entries neither votes nor counts toward a commit until
-/// one of two things has happened. Either it has caught up to a commit index that was read after
-/// its restart, or it follows a leader for whom **all** voters voted, because then no member has
-/// more entries than that leader. This state is part of the [`HardState`], so it survives a second
-/// restart.
+/// A member that may have lost acknowledged entries neither votes nor counts toward a commit, until
+/// one of two things has happened:
+/// - It has caught up to a commit index that was read after its restart.
+/// - It follows a leader for whom **all** voters voted. Then no member has more entries than that
+///   leader.
+///
+/// This state is part of the [`HardState`], so it survives a second restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum RaftMemberDataLossState {
@@ -392,6 +394,7 @@ impl HardState {
     /// Decodes the state. Returns `None` for anything that [`HardState::encode`] does not write,
     /// such as a corrupted file.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
+        // The last 4 bytes are the CRC of everything before them.
         let (body, crc) = bytes.split_at_checked(bytes.len().checked_sub(4)?)?;
         if crc32fast::hash(body).to_be_bytes() != crc {
             return None;
@@ -413,13 +416,14 @@ impl HardState {
         let commit = reader.u64()?;
         let incarnation = reader.u64()?;
 
-        // There is at least one configuration, and the start indices are strictly ascending.
-        let count = reader.u32()? as usize;
-        if count == 0 || count > MAX_CONFS {
+        // The memberships follow. There must be at least one, and their start indices must be
+        // strictly ascending.
+        let membership_count = reader.u32()? as usize;
+        if membership_count == 0 || membership_count > MAX_CONFS {
             return None;
         }
         let mut memberships: Vec<(u64, Membership)> = Vec::new();
-        for _ in 0..count {
+        for _ in 0..membership_count {
             let start_index = reader.u64()?;
             let is_out_of_order = memberships
                 .last()

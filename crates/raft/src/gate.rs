@@ -90,8 +90,8 @@ impl RaftProposalGate {
         self.stamp_if(|t, i| (t, i) == (term, index), kind, position, len)
     }
 
-    /// Assigns the next index to the frame of `len` bytes at `phy_offset`, and queues the frame for
-    /// the group's thread.
+    /// Assigns the next Raft index to the frame of `len` bytes at `phy_offset`, and queues the
+    /// frame for the Raft thread.
     ///
     /// Rejects the frame if the gate is closed, if `is_expected` returns `false` for the term and
     /// index that the frame would get, or if too many bytes before the frame are uncommitted.
@@ -118,8 +118,7 @@ impl RaftProposalGate {
         let index = state.next_index;
         state.next_index += 1;
 
-        // If the queue is not empty, the group's thread has already been woken for an earlier
-        // frame.
+        // If other frames are queued, the Raft thread has already been woken for them.
         let must_wake_raft_thread = state.entries_for_raft_thread.is_empty();
         state.entries_for_raft_thread.push(RaftEntryDescriptor {
             index,

@@ -361,8 +361,9 @@ pub struct RaftMember<L: RaftEntryLog, F> {
 }
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
-    /// Creates a member over its log, and starts a new session. `saved` is the content of its state
-    /// file; without one the member begins as [`RaftMemberDataLossState::Empty`].
+    /// Creates a member that uses `log`, and gives it a new incarnation number. `saved` is the
+    /// content of the member's state file. Without a state file, the member begins as
+    /// [`RaftMemberDataLossState::Empty`].
     pub fn new(
         settings: RaftSettings,
         saved: Option<HardState>,
@@ -445,13 +446,16 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             last_persist_progress_tick: 0,
             ineligible_to_lead_since_tick: None,
             random_election_timeout_ticks: 0,
-            // No member starts as the leader, so this value forces the first draw below.
+            // This is (term, role, leader). No member starts as the leader, so the value differs
+            // from the real state, which makes `randomize_election_timeout` draw a timeout.
             state_at_last_timeout_draw: (0, StateRole::Leader, 0),
             // Mix in the id, so that members with the same seed draw different timeouts.
             rng_state: settings.election_timeout_seed
                 ^ settings.id.wrapping_mul(0x9e37_79b9_7f4a_7c15),
         };
-        member.randomize_election_timeout(false);
+
+        let has_election_timer_fired = false;
+        member.randomize_election_timeout(has_election_timer_fired);
         Ok(member)
     }
 
@@ -511,16 +515,18 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
         self.track_persistence();
 
-        // The library campaigns in the tick in which the election timeout expires. To prevent a
-        // campaign, that tick has to be withheld from the library.
+        // The Raft library starts a campaign (an election) in the tick in which the election
+        // timeout expires. If this member must not campaign, that tick is not passed to the
+        // library.
         let must_not_campaign = self.must_not_campaign();
         let raft = &mut self.raw_node.raft;
         let is_leader = raft.state == StateRole::Leader;
         let is_about_to_campaign =
             !is_leader && raft.election_elapsed + 1 >= self.random_election_timeout_ticks;
         let has_election_timer_fired = if is_about_to_campaign && must_not_campaign {
-            // Still count the time. The library refuses to vote for other candidates until an
-            // election timeout has passed since it last heard from the leader.
+            // The elapsed time must still grow. Otherwise this member would never vote for another
+            // candidate, because the library refuses votes until an election timeout has passed
+            // without a message from the leader.
             raft.election_elapsed += 1;
             if self.is_stopping {
                 // Forget the silent leader. Otherwise this member would delay its shutdown in order
@@ -529,7 +535,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             }
             false
         } else {
-            // `tick` also returns `true` for a leader's timers, which start no campaign.
+            // On a leader, `tick` returns `true` for other timers, such as the heartbeat timer.
             self.raw_node.tick() && !is_leader
         };
 
@@ -546,7 +552,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Handles a message from a peer. `frames` holds the concatenated frames of its entries.
+    /// Handles a message from a peer. `frames` holds the encoded log entries that came with the
+    /// message.
     ///
     /// A message that no correct member would send is dropped, as if it had been lost. Fails if the
     /// message shows that the leader lacks an entry that this member has committed.
@@ -555,16 +562,17 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         mut message: RaftPeerMessage,
         frames: &[u8],
     ) -> Result<(), RaftMemberError> {
-        // The sender may remember a higher incarnation of this member, from before its volume was
-        // emptied. Move past that number, or the sender would drop this session's messages as
-        // stale.
+        // Peers drop a message as stale unless it carries the sender's newest incarnation number.
+        // The peer may remember a higher incarnation of this member, from before this member's
+        // volume was emptied. If so, choose a new incarnation above that number.
         let is_from_peer_to_self = message.to == self.id && message.from != self.id;
         if is_from_peer_to_self && message.to_incarnation > self.incarnation() {
             self.bump_incarnation(message.to_incarnation)?;
         }
 
-        // Discard any earlier read error, so that the checks below see only errors that this
-        // message causes. The earlier failure has merely delayed the library, which retries.
+        // Discard any earlier error from reading the log, so that the checks below see only errors
+        // that this message causes. That is safe, because the Raft library retries the read that
+        // failed.
         let _ = self.raw_node.store().take_read_error();
         if !self.admit(&mut message, frames) {
             return Ok(());
@@ -578,7 +586,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             ));
         }
 
-        let is_to_leader = self.leadership.is_some() && message.term == self.raw_node.raft.term;
+        // A snapshot at index 0 replaces no entries. It only tells a member with an empty volume
+        // the group's first membership.
+        let is_membership_only_snapshot = message
+            .snapshot
+            .as_ref()
+            .is_some_and(|snapshot| snapshot.compaction_point.index == 0);
+        let is_leader_of_message_term =
+            self.leadership.is_some() && message.term == self.raw_node.raft.term;
         match message.kind {
             RaftPeerMessageType::Rejoin => self.handle_rejoin(&message)?,
             RaftPeerMessageType::RejoinResponse => {
@@ -588,40 +603,39 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                     self.recovery_target = Some((message.index, message.term));
                 }
             }
-            // A snapshot at index 0 replaces no entries. It only tells a member with an empty
-            // volume the group's first configuration.
-            RaftPeerMessageType::Snapshot
-                if message
-                    .snapshot
-                    .as_ref()
-                    .is_some_and(|s| s.compaction_point.index == 0) =>
-            {
+            RaftPeerMessageType::Snapshot if is_membership_only_snapshot => {
                 self.adopt_first_membership(&message)?;
             }
-            // A granted vote may have to be deferred, so it does not go straight to the library.
+            // A granted vote may have to be deferred, so `count_vote` decides when the Raft library
+            // gets it.
             RaftPeerMessageType::VoteResponse | RaftPeerMessageType::PreVoteResponse
                 if !message.reject =>
             {
                 self.count_vote(message)?
             }
-            // Responses to the leader of the current term are subject to flow control.
-            RaftPeerMessageType::HeartbeatResponse if is_to_leader => {
+            // On the leader, responses pass through flow control. They carry no entries and no
+            // snapshot.
+            RaftPeerMessageType::HeartbeatResponse if is_leader_of_message_term => {
                 self.step_heartbeat_response(to_raft(message, &[], None))?;
             }
-            RaftPeerMessageType::AppendResponse if is_to_leader => {
+            RaftPeerMessageType::AppendResponse if is_leader_of_message_term => {
                 self.limit_inflight(message.from);
                 self.step_raft(to_raft(message, &[], None))?;
             }
             _ => self.step_and_advance(message, frames)?,
         }
 
-        self.randomize_election_timeout(false);
+        let has_election_timer_fired = false;
+        self.randomize_election_timeout(has_election_timer_fired);
         self.advance(None)?;
         self.run_follow_ups()
     }
 
-    /// Passes a message to the library, and writes the entries or the snapshot that it accepts. If
-    /// the message came from the leader, a recovering member then asks to rejoin.
+    /// Passes a message to the Raft library, and writes the entries or the snapshot that the
+    /// library accepts.
+    ///
+    /// If this member is *recovering* (it may have lost data) and the message came from the leader,
+    /// the member then asks the leader to let it rejoin.
     #[inline]
     fn step_and_advance(
         &mut self,
@@ -640,14 +654,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
         self.step_raft(to_raft(message, &entries, snapshot.as_deref()))?;
         if compares_logs {
-            // The library has compared this member's log with the leader's. It takes a failed read
-            // for a mismatch, and would then drop acknowledged entries, so stop before anything is
-            // written.
+            // The library has compared this member's log with the leader's log. It treats a failed
+            // read of the log as a mismatch, and would then drop acknowledged entries. So if a read
+            // has failed, return the error before anything is written.
             self.raw_node.store().take_read_error()?;
         }
 
-        // A recovering member may recover without a rejoin response if all voters elected the
-        // leader.
+        // Remember whether all voters elected the leader. In that case, a recovering member needs
+        // no response to its rejoin request.
         if is_leader_message && was_elected_unanimously && term == self.raw_node.raft.term {
             self.unanimous_election_term = Some(term);
         }
@@ -677,16 +691,15 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         // Only the leader tracks the progress of the other members.
         let mut peers: Vec<RaftPeerStatus> = Vec::new();
         if self.leadership.is_some() {
-            peers.extend(raft.prs().iter().filter(|&(&id, _)| id != self.id).map(
-                |(&id, progress)| RaftPeerStatus {
-                    id,
-                    voter: raft.prs().conf().voters().contains(id),
-                    match_index: progress.matched,
-                    is_recently_active: self.is_active(id),
-                    may_vote_and_ack: !self.recovering_peers.contains(&id),
-                    may_lead: !self.peers_ineligible_to_lead.contains(&id),
-                },
-            ));
+            let other_members = raft.prs().iter().filter(|&(&id, _)| id != self.id);
+            peers.extend(other_members.map(|(&id, progress)| RaftPeerStatus {
+                id,
+                voter: raft.prs().conf().voters().contains(id),
+                match_index: progress.matched,
+                is_recently_active: self.is_active(id),
+                may_vote_and_ack: !self.recovering_peers.contains(&id),
+                may_lead: !self.peers_ineligible_to_lead.contains(&id),
+            }));
             peers.sort_unstable_by_key(|peer| peer.id);
         }
 
@@ -793,9 +806,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.gate.open(self.raw_node.raft.term, next);
     }
 
-    /// Processes everything that the library has ready, in the order that Raft requires: the hard
-    /// state, then the log, then the messages. `received` holds the entries and the snapshot of the
-    /// message that is being handled, if any.
+    /// Processes each `Ready` (a batch of pending work) of the Raft library, in the order that Raft
+    /// requires: saves the hard state, writes the log, and then sends the messages.
+    ///
+    /// If a peer's message is being handled, `received` holds that message's entries and snapshot.
     fn advance(
         &mut self,
         mut received: Option<ReceivedRaftEntries<'_>>,
@@ -803,7 +817,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.advance_persisted();
         while self.raw_node.has_ready() {
             let mut ready = self.raw_node.ready();
-            self.randomize_election_timeout(false);
+            let has_election_timer_fired = false;
+            self.randomize_election_timeout(has_election_timer_fired);
             self.check_leadership()?;
 
             // Save a changed term or vote. A changed commit index alone need not be durable.
@@ -814,8 +829,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 }
             }
 
-            // The library sees only part of a snapshot and no frames, so the content to write comes
-            // from `received`.
+            // The library is given neither the complete snapshot nor the content of the entries. So
+            // the data to write comes from `received` and not from `ready`.
             let has_snapshot = !ready.snapshot().is_empty();
             if has_snapshot {
                 let snapshot =
@@ -828,8 +843,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 self.install_snapshot(snapshot)?;
             }
 
-            // Write the entries, and remember the index that must be persisted before this `Ready`
-            // counts as persisted. Without entries that index is 0, which needs no waiting.
+            // Write the entries. This `Ready` counts as persisted once the log is persisted up to
+            // `last_index`. Without entries, `last_index` stays 0, so there is nothing to wait for.
             let entries = ready.take_entries();
             let mut last_index = 0;
             if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
@@ -841,9 +856,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 last_index,
             });
 
-            // The library wants its "persisted messages" held back until the `Ready` is durable.
-            // They can be taken now: the term and vote are saved, and `send_raft_message` holds
-            // back each acknowledgement until its entries are persisted.
+            // The library expects its "persisted messages" to be sent only after the `Ready` is
+            // durable. It is still safe to take them now: the term and vote are already saved, and
+            // `send_raft_message` holds back each acknowledgement until the acknowledged entries
+            // are persisted.
             let mut messages = ready.take_messages();
             messages.append(&mut ready.take_persisted_messages());
             let committed_entries = ready.take_committed_entries();
@@ -852,11 +868,12 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             // An installed snapshot is already durable and applied, so tell the library at once.
             if has_snapshot {
                 self.advance_persisted();
-                let base = self.log().base().index;
-                self.raw_node.advance_apply_to(base);
+                let snapshot_index = self.log().base().index;
+                self.raw_node.advance_apply_to(snapshot_index);
             }
 
-            // Check for recovery before sending, so that the messages carry the new state.
+            // Check whether this member has recovered from a possible loss of data. Do so before
+            // sending, because the messages carry its data loss state.
             self.check_recovery()?;
             for message in messages {
                 self.send_raft_message(message);
@@ -960,9 +977,12 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Runs at the end of every call: checks whether this member has recovered, opens the gate of a
-    /// new leader, drives the leadership transfer, and reports changes of the role and commit
-    /// index.
+    /// Does the work that follows each tick or event:
+    ///
+    /// - Checks whether this member has recovered from a possible loss of data.
+    /// - Lets a new leader accept proposals.
+    /// - Starts or continues a leadership transfer.
+    /// - Reports changes of the role and the commit index.
     fn run_follow_ups(&mut self) -> Result<(), RaftMemberError> {
         self.check_recovery()?;
         let Some(leadership) = self.leadership else {
@@ -970,7 +990,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return Ok(());
         };
 
-        // A new leader accepts frames once its first entry is committed, because all entries of
+        // A new leader accepts proposals once its first entry is committed, because all entries of
         // earlier leaders are then committed too.
         let commit_index = self.raw_node.raft.raft_log.committed;
         if !self.has_enabled_proposals && commit_index >= leadership.first_index {
@@ -980,17 +1000,19 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         }
 
         match self.leader_transfer {
+            // The leader waits until all entries are committed and the successor has them.
             Some(LeaderTransferState::Draining { to, until }) => {
                 self.continue_draining(to, until)?
             }
-            // The successor has not taken over in time, so resume leading.
+            // The successor was asked to take over, but has not done so in time. Resume leading.
             Some(LeaderTransferState::Asked { until }) if self.ticks_since_start >= until => {
                 self.end_transfer()
             }
             Some(LeaderTransferState::Asked { .. }) => {}
             None => {
                 if self.start_transfer_if_due() {
-                    // Run again, so that the new transfer begins to drain at once.
+                    // Run this function again, so that the new transfer takes its first step at
+                    // once.
                     return self.run_follow_ups();
                 }
             }
@@ -1078,13 +1100,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     }
 }
 
-/// Returns the hard state for a new session, after checking the saved state against the log.
+/// Returns the hard state with which the member starts. `saved` is the content of its state file,
+/// if that file exists. Fails if the state file is inconsistent with the log.
 fn initial_hard_state(
     settings: &RaftSettings,
     saved: Option<HardState>,
     log: &impl RaftEntryLog,
 ) -> Result<HardState, RaftMemberError> {
-    let base = log.base();
+    let compaction_point = log.base();
     let mut state = match saved {
         Some(saved) => saved,
         None if log.last_index() == 0 => HardState {
@@ -1101,23 +1124,28 @@ fn initial_hard_state(
             ));
         }
     };
-    if state.conf_at(base.index).is_none() {
+
+    // The state file must know the membership at the start of the log.
+    if state.conf_at(compaction_point.index).is_none() {
         return Err(RaftMemberError::State(
             "the state file is older than the log's beginning",
         ));
     }
 
-    // The log may lack acknowledged entries if the caller says so, or if it ends before the saved
-    // commit index. `max` keeps `Empty`, which is the more severe state.
+    // The log may lack acknowledged entries if the settings say so, or if the log ends before the
+    // saved commit index. The state then becomes `LostTail`, unless it already is the more severe
+    // `Empty`.
     if settings.may_have_lost_entries || state.commit > log.last_index() {
         state.data_loss_state = state.data_loss_state.max(RaftMemberDataLossState::LostTail);
     }
 
-    // The incarnation is the current time, but it must grow even if the clock was set back.
+    // The incarnation is a number that must grow with each start of the member. It is normally the
+    // current time, but it also grows if the clock was set back.
     state.incarnation = state.incarnation.saturating_add(1).max(settings.now_ms);
 
-    // Compacted entries were committed, and the library needs a commit index within the log.
-    state.commit = state.commit.clamp(base.index, log.last_index());
+    // The Raft library needs a commit index within the log. Raising the index to the compaction
+    // point is safe, because only committed entries are compacted.
+    state.commit = state.commit.clamp(compaction_point.index, log.last_index());
 
     // A term is saved before any of its entries is written, so an entry with a higher term means
     // that the state file is outdated.

@@ -164,12 +164,13 @@ impl RaftPeerMessage {
     /// Appends the message to `out`, with all numbers big-endian. Widths are in bytes:
     ///
     /// - `version(1) kind(1) flags(1)`
-    /// - ten fields of 8 bytes each, from `from` to `reject_hint`
+    /// - ten fields of 8 bytes each, starting with `from` and ending with `reject_hint`
     /// - `context_len(1) context`
     /// - only with a snapshot: `index(8) term(8) phy_offset(8) membership`
     /// - `count(4)`, then for each entry `term(8) phy_offset(8) frame_len(4) kind(1)`
     ///
-    /// The indices of the entries are not written, because they follow from `index`.
+    /// The indices of the entries are not written, because the entries are numbered consecutively
+    /// from `self.index + 1` on.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let flags = u8::from(self.reject)
             | u8::from(self.elected_unanimously) << 1
@@ -217,9 +218,14 @@ impl RaftPeerMessage {
         }
     }
 
-    /// Decodes a message in the format of [`Self::encode`]. Returns `None` for anything that no
-    /// member sends: unknown versions, types and flags, ids or terms of 0, lists that exceed their
-    /// limits, entries whose terms or positions decrease, and trailing bytes.
+    /// Decodes a message in the format of [`Self::encode`]. Returns `None` for anything that a
+    /// correct Raft member never sends:
+    ///
+    /// - an unknown version, type or flag
+    /// - a member id or term of 0
+    /// - a context or a list of entries that is too long
+    /// - entries whose terms or log positions decrease
+    /// - trailing bytes
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = RaftFieldReader(bytes);
         if reader.u8()? != VERSION {
@@ -244,12 +250,13 @@ impl RaftPeerMessage {
         message.commit_term = reader.u64()?;
         message.reject_hint = reader.u64()?;
 
-        message.reject = flags & 1 != 0;
-        message.elected_unanimously = flags & 2 != 0;
-        message.is_sender_recovering = flags & 4 != 0;
-        message.sender_started_with_empty_disk = flags & 8 != 0;
-        let has_snapshot = flags & 16 != 0;
-        message.is_sender_ineligible_to_lead = flags & 32 != 0;
+        let is_bit_set = |bit: u8| flags & (1 << bit) != 0;
+        message.reject = is_bit_set(0);
+        message.elected_unanimously = is_bit_set(1);
+        message.is_sender_recovering = is_bit_set(2);
+        message.sender_started_with_empty_disk = is_bit_set(3);
+        let has_snapshot = is_bit_set(4);
+        message.is_sender_ineligible_to_lead = is_bit_set(5);
 
         // Member ids and terms start at 1.
         let has_zero_id_or_term = message.from == 0 || message.to == 0 || message.term == 0;
@@ -264,14 +271,14 @@ impl RaftPeerMessage {
             return None;
         }
         if has_snapshot {
-            let base = RaftLogCompactionPoint {
+            let compaction_point = RaftLogCompactionPoint {
                 index: reader.u64()?,
                 term: reader.u64()?,
                 phy_offset: reader.u64()?,
             };
             let membership = Membership::take(&mut reader)?;
             message.snapshot = Some(Box::new(RaftSnapshotMetadata {
-                compaction_point: base,
+                compaction_point,
                 membership,
             }));
         }
@@ -290,13 +297,14 @@ impl RaftPeerMessage {
         if reader.0.len() != count * ENTRY_BYTES {
             return None;
         }
-        // The indices of the entries must not overflow.
+        // The entries are numbered from `self.index + 1` on. Reject the message if these indices
+        // would overflow.
         self.index.checked_add(count as u64 + 1)?;
 
         let mut entries = Vec::with_capacity(count);
         let mut previous_term = self.log_term;
-        let mut previous_end = 0;
-        let mut total_bytes = 0_u64;
+        let mut previous_frame_end = 0;
+        let mut total_frame_bytes = 0_u64;
         for i in 0..count {
             let entry = RaftEntryDescriptor {
                 index: self.index + 1 + i as u64,
@@ -305,19 +313,20 @@ impl RaftPeerMessage {
                 frame_len: reader.u32()?,
                 kind: RaftEntryKind::from_u8(reader.u8()?)?,
             };
-            let end = entry.phy_offset.checked_add(u64::from(entry.frame_len))?;
-            total_bytes += u64::from(entry.frame_len);
+            let frame_end = entry.phy_offset.checked_add(u64::from(entry.frame_len))?;
+            total_frame_bytes += u64::from(entry.frame_len);
 
-            // Terms never decrease and never exceed the sender's term. Frames are not empty and do
-            // not overlap.
+            // Terms never decrease and never exceed the sender's term. Each entry describes a
+            // frame, which is a byte range of the log. Frames are not empty and do not overlap.
             let has_valid_term = (previous_term..=self.term).contains(&entry.term);
-            let has_valid_frame = entry.frame_len > 0 && entry.phy_offset >= previous_end;
-            if !has_valid_term || !has_valid_frame || total_bytes > MAX_FRAMES {
+            let has_valid_frame = entry.frame_len > 0 && entry.phy_offset >= previous_frame_end;
+            let is_too_large = total_frame_bytes > MAX_FRAMES;
+            if !has_valid_term || !has_valid_frame || is_too_large {
                 return None;
             }
 
             previous_term = entry.term;
-            previous_end = end;
+            previous_frame_end = frame_end;
             entries.push(entry);
         }
         Some(entries)

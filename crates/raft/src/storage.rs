@@ -138,9 +138,10 @@ impl<L: RaftEntryLog> raft::Storage for RaftStorage<L> {
 
     /// Returns the entries in `low..high`.
     ///
-    /// If the library wants them for sending (`context.can_async()`), it puts all of them into one
-    /// message. The result is then cut off at about [`APPEND_BYTES`] of frames, but has at least
-    /// one entry. For any other purpose, the whole range is returned.
+    /// If the `raft` library needs the entries to send them (`context.can_async()`), it puts the
+    /// whole result into one message. So the result is then limited to [`MAX_ENTRIES`] entries and
+    /// about [`APPEND_BYTES`] of frames, but has at least one entry. For any other purpose, the
+    /// whole range is returned.
     fn entries(
         &self,
         low: u64,
@@ -154,7 +155,7 @@ impl<L: RaftEntryLog> raft::Storage for RaftStorage<L> {
 
         let unavailable = Error::Store(StorageError::LogTemporarilyUnavailable);
         if !context.can_async() {
-            // The library applies or inspects these entries, and sets no limit of its own.
+            // The library wants to apply or inspect these entries, and expects all of them.
             return (low..high)
                 .map(|index| self.entry_for_inspection(index))
                 .collect::<Option<_>>()
@@ -162,17 +163,18 @@ impl<L: RaftEntryLog> raft::Storage for RaftStorage<L> {
         }
 
         let mut entries = Vec::with_capacity((high - low).min(1024) as usize);
-        let mut bytes = 0;
+        let mut frame_bytes = 0;
         for index in low..high {
-            // If the descriptor cannot be read, the library skips this send and tries again later.
-            let Some(entry) = self.log.entry(index) else {
+            // If an entry cannot be read, fail. The library then skips this send and tries again
+            // later.
+            let Some(descriptor) = self.log.entry(index) else {
                 return Err(unavailable);
             };
-            bytes += u64::from(entry.frame_len);
-            if !entries.is_empty() && (bytes > APPEND_BYTES || entries.len() == MAX_ENTRIES) {
+            frame_bytes += u64::from(descriptor.frame_len);
+            if !entries.is_empty() && (frame_bytes > APPEND_BYTES || entries.len() == MAX_ENTRIES) {
                 break;
             }
-            entries.push(to_entry(&entry));
+            entries.push(to_entry(&descriptor));
         }
         Ok(entries)
     }

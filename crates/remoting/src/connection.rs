@@ -263,6 +263,7 @@ impl fmt::Debug for Connection {
 }
 
 impl Connection {
+    /// Creates the state of an open connection between the addresses `local` and `peer`.
     pub(crate) fn new(
         peer: SocketAddr,
         local: SocketAddr,
@@ -774,7 +775,8 @@ pub(crate) async fn run_over<S: RemotingService>(
 /// [`SharedConnectionState::stop`] can end it. After a stop, queued output is still written for at
 /// most [`ServerConfig::shutdown_linger`].
 ///
-/// If the service still has a timer set at the end, this returns only after the timers have run.
+/// If the service still has a timer set when the connection ends, this function returns only after
+/// the service's timers have run.
 pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
     connection: &Arc<Connection>,
     io: IO,
@@ -816,7 +818,9 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
         && length < MAX_PLAUSIBLE_FRAME
     {
         let mut throttle = connection.shared.oversized_frame_log_throttle.lock();
-        if throttle.record_failure(Instant::now(), "") {
+        // The throttle needs no reason, because it sees only this kind of failure.
+        let no_reason = "";
+        if throttle.record_failure(Instant::now(), no_reason) {
             tracing::warn!(
                 "{} sent a frame of {length} bytes, but the limit is {}: the connection is closed. An Apache broker with very many topics needs enableSplitRegistration=true",
                 connection.peer,
@@ -826,8 +830,9 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
     }
     tracing::debug!(peer = %connection.peer, reason = %close_reason, "connection ended");
 
-    // A timer that is still set means that the service has set requests aside. Close the socket and
-    // notify the service first, but keep the service's state, so that it can finish those requests.
+    // If the service still has a timer set, it has postponed some requests. Dropping `task` closes
+    // the socket, and dropping `close_guard` notifies the service. Keep the service's state, so
+    // that the service can still finish the postponed requests.
     if task.service_timer.is_some() {
         drop(task);
         let state = std::mem::take(&mut close_guard.state);
@@ -936,20 +941,22 @@ struct ConnectionTask<'c, S: RemotingService, IO> {
 }
 
 impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'c, S, IO> {
-    /// Handles events until the connection ends, and returns the reason. `local` is the service's
-    /// state for this connection.
+    /// Handles events until the connection ends, and returns the reason. `service_state` is the
+    /// state that the service keeps for this connection.
     ///
     /// A single timer covers all deadlines. It is not reset after each read or write, so it may
     /// fire early, in which case [`Self::on_deadline`] finds nothing due.
-    async fn run(&mut self, local: &mut S::ConnectionState) -> ConnectionCloseReason {
+    async fn run(&mut self, service_state: &mut S::ConnectionState) -> ConnectionCloseReason {
         let shared = Arc::clone(&self.connection.shared);
         let mut timer = pin!(sleep_until(self.deadline()));
-        let mut cancelled = pin!(shared.stop.cancelled());
+        let mut stop_signal = pin!(shared.stop.cancelled());
 
         loop {
-            // Pick up the output of other threads. While any buffer is charged to the memory
-            // budget, a memory review must be scheduled.
-            let holds_memory = self.collect_outbox() || self.input.holds_memory();
+            // Pick up the output that other threads have queued.
+            let output_holds_memory = self.collect_outbox();
+
+            // While any buffer is charged to the memory budget, a memory review must be scheduled.
+            let holds_memory = output_holds_memory || self.input.holds_memory();
             if holds_memory && self.next_memory_check_at.is_none() {
                 self.next_memory_check_at = Some(Instant::now() + MEMORY_REVIEW_INTERVAL);
                 self.reset_timer(timer.as_mut());
@@ -969,24 +976,25 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
                 self.reset_timer(timer.as_mut());
             }
 
-            let event =
-                std::future::poll_fn(|cx| self.poll_event(cx, timer.as_mut(), cancelled.as_mut()))
-                    .await;
+            let event = std::future::poll_fn(|cx| {
+                self.poll_event(cx, timer.as_mut(), stop_signal.as_mut())
+            })
+            .await;
             match event {
                 WakeEvent::Sent(count) => {
-                    if let Err(reason) = self.on_sent(count, local) {
+                    if let Err(reason) = self.on_sent(count, service_state) {
                         return reason;
                     }
                 }
                 WakeEvent::Received(count) => {
-                    if let Err(reason) = self.on_received(count, local) {
+                    if let Err(reason) = self.on_received(count, service_state) {
                         return reason;
                     }
                 }
                 // The next iteration collects the outbox, or reads into the grown buffer.
                 WakeEvent::Outbox | WakeEvent::Grown => {}
                 WakeEvent::Timer => {
-                    if let Err(reason) = self.on_deadline(local) {
+                    if let Err(reason) = self.on_deadline(service_state) {
                         return reason;
                     }
                     self.reset_timer(timer.as_mut());
@@ -997,7 +1005,9 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
                     let drain_deadline = Instant::now() + self.config.shutdown_linger;
                     self.drain_deadline = Some(drain_deadline);
                     timer.as_mut().reset(drain_deadline);
-                    // Make `poll_event` poll the timer again.
+
+                    // The timer has changed. Forget the waker, so that `poll_event` polls the timer
+                    // again.
                     self.registered_waker = None;
                 }
                 WakeEvent::EndOfStream => return ConnectionCloseReason::Peer,
@@ -1141,12 +1151,12 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
     }
 
     /// If a memory review is due, frees empty buffers and checks the peer's progress. Fails if the
-    /// peer has stalled while it holds memory of a pool that is exhausted.
+    /// peer has stalled while this connection holds memory of an exhausted pool.
     fn review_memory(&mut self, now: Instant) -> Result<(), ConnectionCloseReason> {
-        if self
+        let is_review_due = self
             .next_memory_check_at
-            .is_none_or(|check_at| check_at > now)
-        {
+            .is_some_and(|check_at| check_at <= now);
+        if !is_review_due {
             return Ok(());
         }
         self.next_memory_check_at = None;
@@ -1156,17 +1166,16 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         self.connection.outbox.lock().frames.release_spare();
 
         // Find the pools whose memory this connection holds until the peer sends or reads more.
-        let responses = &self.connection.response_memory;
+        let response_pool = &self.connection.response_memory;
         let pools = [
-            // This includes input that is held up by a deferred request.
+            // The input also counts as blocked while it waits behind a deferred request.
             self.input.blocked_pool(),
-            self.output.holds_memory().then_some(responses),
+            self.output.holds_memory().then_some(response_pool),
         ];
         let mut held_pools = pools.into_iter().flatten().peekable();
 
-        let is_stalled = self
-            .stall_detector
-            .is_stalled(held_pools.peek().is_some(), now);
+        let holds_memory = held_pools.peek().is_some();
+        let is_stalled = self.stall_detector.is_stalled(holds_memory, now);
         if is_stalled && let Some(pool) = held_pools.find(|pool| pool.is_exhausted()) {
             pool.count_eviction();
             return Err(ConnectionCloseReason::Stalled);
@@ -1211,7 +1220,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         &mut self,
         cx: &mut Context<'_>,
         timer: Pin<&mut tokio::time::Sleep>,
-        cancelled: Pin<&mut impl Future<Output = ()>>,
+        stop_signal: Pin<&mut impl Future<Output = ()>>,
     ) -> Poll<WakeEvent> {
         if !self.output.is_empty() {
             match Pin::new(&mut self.io).poll_write(cx, self.output.front()) {
@@ -1224,15 +1233,16 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             }
         }
 
-        // Stop reading while frames wait to be dispatched, during a shutdown, and while the peer
-        // does not read its responses. Further requests then wait in the socket. Otherwise read,
-        // but grow the buffer first if it is full.
+        // Pause reading while frames wait to be dispatched, during a shutdown, and while the peer
+        // does not read its responses. Further requests then wait in the socket.
         let is_reading_paused = self.has_undispatched_frames
             || self.drain_deadline.is_some()
             || self.connection.needs_backpressure(self.output.len());
         if is_reading_paused {
+            // The buffer need not grow during the pause, so stop waiting for memory.
             self.input.stop_waiting();
         } else if self.input.is_full() {
+            // Grow the buffer before reading more.
             let pool = self.request_pool();
             if self.input.poll_grow(cx, pool).is_ready() {
                 return Poll::Ready(WakeEvent::Grown);
@@ -1263,19 +1273,20 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         let is_stopping = self.connection.shared.stopping.load(Ordering::Acquire);
         if self.drain_deadline.is_none()
             && (!is_waker_registered || is_stopping)
-            && cancelled.poll(cx).is_ready()
+            && stop_signal.poll(cx).is_ready()
         {
             return Poll::Ready(WakeEvent::Shutdown);
         }
-        // Both have now stored the waker, unless tokio's cooperative budget is exhausted. In that
-        // case leave the waker unregistered: tokio polls this task again, which repeats the
-        // registration.
+
+        // The timer and the stop signal have now stored the waker, unless tokio's cooperative
+        // budget is exhausted. In that case, do not record the waker as registered. Tokio then
+        // polls this task again, and the registration is repeated.
         if !is_waker_registered && tokio::task::coop::has_budget_remaining() {
             self.registered_waker = Some(cx.waker().clone());
         }
 
-        // Check the outbox last. Storing the waker there tells other threads that the task sleeps,
-        // which must be true only when it has nothing left to do.
+        // Check the outbox last. A waker in the outbox tells other threads that this task is
+        // asleep, so store the waker only when there is nothing left to do.
         let mut outbox = self.connection.outbox.lock();
         if !outbox.frames.is_empty() || !self.connection.is_open() {
             return Poll::Ready(WakeEvent::Outbox);
@@ -1330,12 +1341,14 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         Err(ConnectionCloseReason::Closed)
     }
 
-    /// Handles the complete frames in the read buffer, and then ends the service's batch. If there
-    /// is too much unsent output or a request is deferred, the remaining frames stay in the buffer,
-    /// and `has_undispatched_frames` is set.
+    /// Passes the complete frames in the read buffer on, and then tells the service that this batch
+    /// of frames has ended.
+    ///
+    /// Stops early if there is too much unsent output or a request is deferred. The remaining
+    /// frames then stay in the buffer, and `has_undispatched_frames` is set.
     fn dispatch_frames(
         &mut self,
-        local: &mut S::ConnectionState,
+        service_state: &mut S::ConnectionState,
     ) -> Result<(), ConnectionCloseReason> {
         let mut consumed_bytes = 0;
         self.has_undispatched_frames = false;
@@ -1345,7 +1358,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
                 self.has_undispatched_frames = true;
                 break Ok(());
             }
-            match self.dispatch_frame(consumed_bytes, local) {
+            match self.dispatch_frame(consumed_bytes, service_state) {
                 // No further frame can be handled now.
                 Ok(0) => break Ok(()),
                 Ok(length) => consumed_bytes += length,
@@ -1354,16 +1367,18 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         };
 
         if consumed_bytes > 0 {
-            self.end_batch(local);
-            // Without authentication, any complete frame identifies the peer.
+            self.end_batch(service_state);
+            // If no authentication is required, a peer counts as identified as soon as it has sent
+            // one complete frame.
             if !self.config.requires_authentication {
                 self.connection.set_identified();
             }
             self.input.consume(consumed_bytes, self.request_pool());
         }
 
-        // Track since when the first frame in the buffer has been incomplete. If frames were
-        // consumed, the remaining bytes belong to a new frame, whose time starts now.
+        // For the frame timeout, record when the incomplete frame in the buffer began to arrive. If
+        // frames were just consumed, the remaining bytes belong to a new frame, so the timeout
+        // restarts.
         if self.input.bytes.is_empty() {
             self.partial_frame_since = None;
         } else if consumed_bytes > 0 || self.partial_frame_since.is_none() {
@@ -1372,13 +1387,15 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         result
     }
 
-    /// Handles the frame that starts at `offset` in the read buffer, and returns the number of
-    /// bytes to consume. Returns 0 if the frame is incomplete or deferred, or has been moved out of
-    /// the buffer.
+    /// Handles the frame that starts at `offset` in the read buffer, and returns how many bytes of
+    /// the buffer the caller must consume.
+    ///
+    /// Returns 0 in three cases: the frame is incomplete, the service has deferred the request, or
+    /// the whole buffer was handed over as the body of a response.
     fn dispatch_frame(
         &mut self,
         offset: usize,
-        local: &mut S::ConnectionState,
+        service_state: &mut S::ConnectionState,
     ) -> Result<usize, DecodeError> {
         // A frame is a four-byte length, followed by that many bytes of header and body.
         let Some((length, rest)) = self.input.bytes[offset..].split_first_chunk() else {
@@ -1393,17 +1410,18 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         };
 
         let (serialize_type, header, body) = split_frame(frame)?;
-        let mut strict_json = Vec::new();
+        let mut json_scratch = Vec::new();
         let header = self
             .header_cache
-            .parse(serialize_type, header, &mut strict_json)?;
+            .parse(serialize_type, header, &mut json_scratch)?;
 
         // A response goes to the caller that is waiting for it, not to the service.
         if header.is_response() {
             let mut response = RemotingCommand::from_view(&header, serialize_type, Bytes::new());
             if self.input.is_relayed() {
-                // The buffer holds only this frame, which will be forwarded. Hand over the buffer
-                // instead of copying the body, which leaves nothing to consume.
+                // This response will be relayed to another peer, and has the buffer to itself. So
+                // hand over the buffer instead of copying the body. Nothing is left to consume
+                // then.
                 let body_start = 4 + length - body.len();
                 response.body = self.input.take().slice(body_start..);
                 self.connection.complete(response);
@@ -1423,15 +1441,19 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             namespaced: None,
         };
         let response_start = self.output.tail.len();
-        self.service
-            .request(self.connection, local, request, &mut self.output.tail);
+        self.service.request(
+            self.connection,
+            service_state,
+            request,
+            &mut self.output.tail,
+        );
         if header.is_oneway() {
             // A oneway request is never answered, whatever the handler wrote.
             self.output.tail.truncate(response_start);
         }
 
-        // A deferred request stays in the buffer, so that the service gets it again after the
-        // delay.
+        // The service may defer a request by a delay. Such a request stays in the buffer, and is
+        // dispatched again after that delay.
         if let Some(delay) = self.connection.take_deferral() {
             self.request_deferred_until = Some(Instant::now() + delay);
             self.has_undispatched_frames = true;

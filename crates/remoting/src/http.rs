@@ -239,10 +239,12 @@ impl PortRelease {
     }
 }
 
-/// Serves connections until `shutdown`, or until the port is released.
+/// Accepts and serves HTTP connections until `shutdown` is cancelled, or until the port is
+/// released.
 ///
-/// `port_release` is set for a default port. Another server on this machine can then claim the port
-/// by sending a request with the method [`listen::RELEASE`].
+/// `port_release` is set if the port was chosen by default instead of being configured. Another
+/// server on this machine can then ask for the port, by sending a request with the HTTP method
+/// [`listen::RELEASE`].
 async fn accept_loop(
     listener: runtime::net::UnregisteredTcpListener,
     health: Arc<dyn HealthCheck>,
@@ -253,6 +255,8 @@ async fn accept_loop(
     let port = listener.local_addr()?.port();
     let max_connections = runtime::descriptors::reserved_connections(MAX_CONNECTIONS);
     let mut connections = HttpConnectionSet::new(max_connections);
+
+    // Only one request at a time may render the metrics.
     let metrics_semaphore = Arc::new(Semaphore::new(1));
 
     // Without `port_release`, this is a new token that is never cancelled.
@@ -269,7 +273,8 @@ async fn accept_loop(
             accepted = connections.accept(&listener) => accepted,
         };
 
-        // Only a program on this machine can need the port, so remote peers may not release it.
+        // Only a program on this machine can need the port, so a remote peer may not ask for its
+        // release.
         let is_local = stream
             .local_addr()
             .is_ok_and(|local| local.ip() == peer.ip());
@@ -295,7 +300,8 @@ async fn accept_loop(
         });
     }
 
-    // Close the port before telling the other server that it is free.
+    // The release was requested. Close the port before telling the requesting server that the port
+    // is free.
     drop(listener);
     tracing::warn!(
         "{SERVED_PATHS} are no longer available: another server on this machine is configured to use port {port}. Set httpPort to another port"

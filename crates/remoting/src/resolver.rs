@@ -73,13 +73,16 @@ impl HostResolver {
             )
         };
 
-        // Normalize the address in the same way as an entry of a list.
+        // Normalize the address with `addresses`, the parser for address lists, which removes
+        // quotes and `http://`. The list must have exactly one entry.
         let entries = addresses(address);
         let [address] = entries.as_slice() else {
             return Err(invalid("not one host"));
         };
-        if let Ok(literal) = address.parse() {
-            return Ok(vec![literal]);
+
+        // An IP address with a port needs no lookup.
+        if let Ok(socket_address) = address.parse() {
+            return Ok(vec![socket_address]);
         }
 
         let (host, port) = address.rsplit_once(':').ok_or_else(|| invalid("no port"))?;

@@ -38,12 +38,15 @@ pub async fn serve<S: RemotingService>(
 ) -> io::Result<()> {
     let config = Arc::new(config);
     let shared = Arc::new(SharedConnectionState::default());
+
+    // `admit` uses the reserved slots when clients have reached the limit on open files, so that
+    // other servers can still connect.
     let mut clients = ConnectionTaskSet::for_clients(config.max_connections);
     let mut reserved_for_servers = ConnectionTaskSet::for_servers(MAX_RESERVED_CONNECTIONS);
 
     loop {
-        // If the last connection was admitted by evicting another, let the evicted one close its
-        // socket before accepting more.
+        // Admitting the last connection may have evicted an older connection. Let the evicted
+        // connection close its socket before accepting another.
         clients.let_replaced_close().await;
         reserved_for_servers.let_replaced_close().await;
 
@@ -96,9 +99,9 @@ fn spawn_connection<S: RemotingService>(
         first_request_filter,
     } = admission;
 
-    // When the task set is full, it evicts a connection whose peer has not authenticated, and asks
-    // `is_identified` to find one. The `Connection` does not exist yet, so the task publishes it in
-    // this cell later.
+    // When the task set is full, it evicts a connection whose peer has not authenticated. To find
+    // such a connection, it calls the `is_identified` closure of each task. The `Connection` does
+    // not exist yet, so the task will store it in `connection_cell` for the closure to read.
     let connection_cell = Arc::new(OnceLock::<Weak<Connection>>::new());
     let is_identified = {
         let connection_cell = Arc::clone(&connection_cell);
@@ -115,7 +118,7 @@ fn spawn_connection<S: RemotingService>(
         let service = Arc::clone(service);
         let shared = Arc::clone(shared);
         async move {
-            // Occupy the slot until the task ends.
+            // Keep this connection's slot in the connection limit until the task ends.
             let _slot = slot;
             let Some(connection) = open(&mut stream, peer, &config, &shared).await else {
                 return;
@@ -231,8 +234,8 @@ async fn serve_tcp<S: RemotingService>(
         tracing::debug!(peer = %connection.peer(), %error, "TCP_NODELAY not set");
     }
 
-    // If this port also serves readiness probes, peek at the first byte to recognize them. Give up
-    // on a peer that sends nothing within the idle timeout.
+    // If this port also serves readiness probes, peek at the first byte to tell a probe from a
+    // remoting client. Give up on a peer that sends nothing within the idle timeout.
     if let Some(probe) = &config.readiness {
         let mut first_byte = [0];
         tokio::select! {
@@ -240,8 +243,8 @@ async fn serve_tcp<S: RemotingService>(
             peeked = tokio::time::timeout(config.idle_timeout, stream.peek(&mut first_byte)) => if peeked.is_err() { return },
         }
 
-        // `G` begins an HTTP `GET`. A remoting frame begins with its length, which would be far too
-        // large with this first byte.
+        // `G` begins an HTTP `GET`. It cannot begin a remoting frame: a frame starts with its
+        // length, and a length with this first byte would be far too large.
         if first_byte == *b"G" {
             let serving = http::serve_readiness(stream, connection.peer().ip(), &**probe);
             tokio::select! {
@@ -264,6 +267,7 @@ async fn serve_tcp<S: RemotingService>(
                     let refusing = crate::connection::run_over(connection, MaybeTlsStream::Plain(stream), config, &RejectPlaintextService);
                     return Box::pin(refusing).await;
                 }
+                // The handshake has failed or timed out.
                 Ok(Err(_)) | Err(_) => return,
             },
         },

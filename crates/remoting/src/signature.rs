@@ -170,8 +170,8 @@ impl<'a> RequestSignatureFields<'a> {
         Some(*value)
     }
 
-    /// Whether the request has a valid signature by `secret` over its fields and its body. A
-    /// request with ambiguous fields is never valid.
+    /// Whether the request's signature was made with `secret`, and covers the request's fields and
+    /// body. Returns false if a field name is ambiguous.
     pub fn is_signed_by(&mut self, secret: &SigningKey) -> bool {
         let Some(signature) = self.signature else {
             return false;
@@ -180,12 +180,14 @@ impl<'a> RequestSignatureFields<'a> {
             return false;
         };
 
-        // The signature covers the values in the order of their names.
+        // The signature covers the field values, sorted by field name.
         self.fields.sort_by_key(|(name, _)| name.raw());
 
         // The code that handles the request must see the same fields that are verified here. So
-        // reject a name that has two different values, or that contains escapes and could thus be
-        // another spelling of a second name. A field that is repeated exactly is signed only once.
+        // reject a name that occurs with two different values. Also reject a name with escapes,
+        // which could be another spelling of a different field's name.
+        //
+        // A field that is repeated with the same value is signed only once, so remove such repeats.
         let mut is_ambiguous = false;
         self.fields
             .dedup_by(|(name, value), (previous_name, previous_value)| {
@@ -198,7 +200,8 @@ impl<'a> RequestSignatureFields<'a> {
             return false;
         }
 
-        if self.matches(secret, &signature, true) {
+        let covers_all_fields = true;
+        if self.matches(secret, &signature, covers_all_fields) {
             return true;
         }
 
@@ -207,7 +210,8 @@ impl<'a> RequestSignatureFields<'a> {
             .fields
             .iter()
             .any(|(name, _)| name.eq_bytes(UNIQUE_KEY_QUERY));
-        has_unique_key_query && self.matches(secret, &signature, false)
+        let covers_all_fields = false;
+        has_unique_key_query && self.matches(secret, &signature, covers_all_fields)
     }
 
     /// Whether `signature` matches the fields and the body. [`UNIQUE_KEY_QUERY`] is left out unless

@@ -203,9 +203,11 @@ impl TlsContext {
         }
     }
 
+    /// Creates a context from the certificate files that `settings` names. `accepts_tls` says
+    /// whether this program accepts TLS connections, and therefore needs a server configuration.
     fn load(settings: TlsSettings, accepts_tls: bool) -> Result<Self, TlsSetupError> {
-        // Take the fingerprints first, so that a file that changes while it is read is reloaded
-        // later.
+        // A later reload detects changed files by their fingerprints. Take the fingerprints before
+        // reading the files, so that a change during the read is detected too.
         let fingerprints = file_fingerprints(&settings);
 
         let server = if accepts_tls {
@@ -319,9 +321,11 @@ impl TlsContext {
         result.map(|()| true)
     }
 
-    /// Reads all files, and replaces the configurations only if all of them are usable.
+    /// Reads the certificate and key files again. Replaces the TLS configurations only if every new
+    /// configuration is usable.
     fn reload(&self) -> Result<(), TlsSetupError> {
-        // Load a new configuration for each slot that is in use. Nothing is replaced yet.
+        // Each configuration is stored in a slot, which is a lock. Load a new configuration for
+        // each slot that this context has. Nothing is replaced yet.
         let server = self
             .server
             .as_ref()
@@ -338,8 +342,8 @@ impl TlsContext {
         let new_peers = peers.transpose()?;
         let new_client = client.transpose()?;
 
-        // Never replace a valid certificate with an expired one. The configuration for peers has
-        // the same certificate as the server's, so it needs no check of its own.
+        // Never replace a valid certificate with an expired one. Peers (other servers) are shown
+        // the same certificate as clients, so `new_peers` needs no check of its own.
         if let Some((slot, config)) = &new_server {
             config.check_expiry(&slot.read(), &self.settings.server)?;
         }

@@ -109,26 +109,28 @@ pub(super) struct ControllerRaftLog {
     proposed_frame: Option<String>,
 }
 
-/// Opens or creates the files of the controller `identity` in `directory`.
+/// Opens or creates the Raft log and the hard state file in `directory`, for the controller with
+/// this `identity`.
 ///
-/// Returns the log, the file for the hard state, and the stored hard state. That state is `None` if
-/// this name server has never taken part in a term. Fails if a file is damaged, or if the directory
-/// belongs to another controller.
+/// Returns the log, the hard state file, and the hard state that was stored in that file. The hard
+/// state is `None` if this controller has never taken part in a Raft term.
+///
+/// Fails if a file is damaged, or if the directory belongs to another controller.
 pub(super) fn open(
     directory: &Path,
     identity: String,
 ) -> Result<(ControllerRaftLog, HardStateFile, Option<HardState>), ControllerStoreError> {
     use ControllerStoreError::Damaged;
 
-    let path = directory.join(LOG_FILE);
+    let log_path = directory.join(LOG_FILE);
     let state_path = directory.join(HARD_STATE_FILE);
     let stored_state = read_if_exists(&state_path)?
         .map(|bytes| HardState::decode(&bytes).ok_or(Damaged(HARD_STATE_FILE)))
         .transpose()?;
-    let contents = match read_if_exists(&path)? {
+    let contents = match read_if_exists(&log_path)? {
         Some(bytes) => RaftLogFileContents::decode(&bytes).ok_or(Damaged(LOG_FILE))?,
-        // The log file is created before the hard state. If only the log is missing, acknowledged
-        // entries have been lost.
+        // The log file is created before the hard state file. So if only the hard state file
+        // exists, the log has been lost, with entries that this controller has acknowledged.
         None if stored_state.is_some() => return Err(Damaged(LOG_FILE)),
         None => RaftLogFileContents::default(),
     };
@@ -146,7 +148,7 @@ pub(super) fn open(
     }
 
     let mut log = ControllerRaftLog {
-        path,
+        path: log_path,
         contents: RaftLogFileContents {
             controller_identity: identity,
             ..contents
@@ -154,8 +156,8 @@ pub(super) fn open(
         persisted_index: 0,
         proposed_frame: None,
     };
-    // Rewrite the file. This creates it if it is missing, and makes it durable in case the previous
-    // process exited before its last write was synced.
+    // Rewrite the log file, which creates the file if it is missing. It also makes the contents
+    // durable, in case the previous process exited before it had synced its last write.
     log.sync()?;
 
     let hard_state = if is_unused { None } else { stored_state };

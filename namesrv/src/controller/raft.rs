@@ -77,13 +77,13 @@ impl ControllerRaftDriver {
         let (log, hard_state_file, hard_state) =
             log::open(&settings.directory, settings.identity())?;
 
-        // The gate needs no limit on uncommitted data, because only one entry is in flight at a
-        // time.
+        // The proposal gate admits new entries to the log. It needs no limit on uncommitted data,
+        // because only one entry is in flight at a time.
         let proposal_gate = Arc::new(RaftProposalGate::new(u64::MAX));
         let raft_settings = RaftSettings {
             id: settings.raft_id,
-            // The membership holds only ids. Its addresses stay empty, because they are always
-            // taken from the configuration.
+            // The membership holds only ids. The members' addresses stay empty here, because
+            // addresses are always taken from the configuration.
             membership: Membership::of_voters(settings.peers.keys().map(|id| (*id, String::new()))),
             preferred_leader: None,
             election_timeout: settings.election_timeout.duration(),
@@ -100,8 +100,8 @@ impl ControllerRaftDriver {
         )?;
 
         if settings.peers.len() == 1 {
-            // A single name server can only elect itself. Run its election timer down now, so that
-            // it leads without a delay.
+            // A single name server can only elect itself. Tick through the longest possible
+            // election timeout now, so that the name server leads without a delay.
             for _ in 0..2 * LEADERLESS_ELECTION_TICKS {
                 member.tick()?;
             }
@@ -117,8 +117,9 @@ impl ControllerRaftDriver {
         })
     }
 
-    /// Drives the Raft member until a `Stop` event arrives. After a failure, such as a full disk,
-    /// it pauses and reopens the member from its files, as a new process would.
+    /// Drives the Raft member until a `Stop` event arrives. If the member fails, for example on a
+    /// full disk, this function pauses and then reopens the member from its files, as a new process
+    /// would.
     pub(super) fn run(self, events: &Receiver<RaftThreadEvent>) {
         let settings = Arc::clone(&self.settings);
         let shared = Arc::clone(&self.shared);
@@ -130,7 +131,8 @@ impl ControllerRaftDriver {
             let outcome = next_driver.and_then(|mut driver| driver.serve(events));
 
             // The member has stopped or failed, so this name server neither leads nor follows.
-            // Publish that, and wake the waiting requests so that they fail.
+            // Clear both roles in the shared state, and wake the waiting requests so that they
+            // fail.
             {
                 let mut state = shared.state.lock();
                 state.followed_leader_id = None;
@@ -262,32 +264,35 @@ impl ControllerRaftDriver {
         }
     }
 
-    /// Makes the member's role and the committed table visible to the tasks that serve requests,
-    /// and wakes them. Also counts the elections of masters, and logs what has changed.
+    /// Publishes this member's Raft role and the committed table of broker groups to the tasks that
+    /// serve requests, and wakes those tasks. Also counts the elections of masters, and logs what
+    /// has changed.
     fn publish(&mut self) -> Result<(), RaftDriverError> {
-        let role = self.member.role();
+        let raft_status = self.member.role();
+        // `compactable` is the highest index that is both applied and persisted.
         let applied_index = self.member.compactable();
-        let is_leading = role.role == RaftRole::Leading;
-        let followed_id = role
+        let is_leading = raft_status.role == RaftRole::Leading;
+        let followed_leader_id = raft_status
             .leader
             .filter(|leader| *leader != self.settings.raft_id);
 
         let mut state = self.shared.state.lock();
-        let follows_new_leader = followed_id.is_some() && followed_id != state.followed_leader_id;
-        state.term = role.term;
-        state.followed_leader_id = followed_id;
+        let follows_new_leader =
+            followed_leader_id.is_some() && followed_leader_id != state.followed_leader_id;
+        state.term = raft_status.term;
+        state.followed_leader_id = followed_leader_id;
 
-        // The leader's state is valid for one term. Drop it if this member no longer leads in that
-        // term, and create it if the member has begun to lead.
+        // `leadership` is valid for one term. Drop it if this member no longer leads in that term,
+        // and create it if this member has begun to lead.
         let ended_leadership = state
             .leadership
-            .take_if(|leadership| !is_leading || leadership.term != role.term);
+            .take_if(|leadership| !is_leading || leadership.term != raft_status.term);
         let starts_leading = is_leading && state.leadership.is_none();
         if starts_leading {
             // The member is `Leading` only once all entries of earlier terms are committed, so the
             // last table in its log is the committed one.
             state.leadership = Some(ControllerLeaderState::new(
-                role.term,
+                raft_status.term,
                 self.member.log().last_table()?,
                 self.settings.peers.len(),
                 self.settings.election_timeout,
@@ -295,8 +300,8 @@ impl ControllerRaftDriver {
             ));
         }
 
-        // If the proposed table is committed now, adopt it. A group with a new epoch has had an
-        // election.
+        // If the table that this leader has proposed is committed now, adopt it. Each row describes
+        // a broker group. A row that is new or has a new epoch counts as an election.
         let changed_rows = state
             .leadership
             .as_mut()
@@ -316,12 +321,12 @@ impl ControllerRaftDriver {
             tracing::info!("controller: no longer the leader");
         }
         if starts_leading {
-            tracing::info!("controller: leader in term {}", role.term);
+            tracing::info!("controller: leader in term {}", raft_status.term);
         }
-        if let Some(leader) = followed_id.and_then(|id| self.settings.peers.get(&id))
+        if let Some(leader) = followed_leader_id.and_then(|id| self.settings.peers.get(&id))
             && follows_new_leader
         {
-            tracing::info!("controller: follows {leader} in term {}", role.term);
+            tracing::info!("controller: follows {leader} in term {}", raft_status.term);
         }
         for (old_row, row) in &changed_rows {
             log_change(old_row.as_ref(), row);
@@ -329,8 +334,9 @@ impl ControllerRaftDriver {
         Ok(())
     }
 
-    /// Appends a table with the staged changes to the log, as one entry. Does nothing if this
-    /// member does not lead, if an entry is still in flight, or if no entry is needed.
+    /// Appends a new table of broker groups, which includes the staged changes, to the Raft log as
+    /// one entry. Does nothing if this member does not lead, if an earlier entry is not committed
+    /// yet, or if no entry is needed.
     fn propose(&mut self) -> Result<(), RaftDriverError> {
         // The gate is open only while this member may append entries.
         if self.proposal_gate.check().is_err() {
@@ -341,32 +347,33 @@ impl ControllerRaftDriver {
         let index = log.last_index() + 1;
         let needs_compaction = log.entry_count() > MAX_LOG_ENTRIES;
 
-        let (term, frame) = {
+        let (term, table_json) = {
             let mut state = self.shared.state.lock();
-            let Some(leader) = &mut state.leadership else {
+            let Some(leadership) = &mut state.leadership else {
                 return Ok(());
             };
-            let term = leader.term;
-            let Some(table) = leader.propose(index, needs_compaction) else {
+            let term = leadership.term;
+            let Some(table) = leadership.propose(index, needs_compaction) else {
                 return Ok(());
             };
             (term, serde_json::to_string(table).map_err(io::Error::from)?)
         };
 
-        // Register the entry with the gate, and hand its frame to the log. `propose_pending` then
-        // takes the entry from the gate and appends it.
+        // Appending takes three steps. `stamp_as` registers the entry with the gate. `set_proposed`
+        // hands the entry's content to the log. `propose_pending` takes the entry from the gate and
+        // appends it.
         let kind = RaftEntryKind::Tables;
-        let length = frame.len() as u32;
-        let stamped = self
+        let length = table_json.len() as u32;
+        let registration = self
             .proposal_gate
             .stamp_as(term, index, kind, log.end(), length);
-        log.set_proposed(frame);
+        log.set_proposed(table_json);
         self.member.propose_pending()?;
 
-        // Fail if the entry was not appended, which restarts the member and discards the proposal.
-        // Otherwise the commit of another entry at this index would be mistaken for the commit of
-        // the table.
-        if stamped.is_err() || self.member.log().term(index) != Some(term) {
+        // If the entry was not appended, return an error, which restarts the member and so discards
+        // the proposal. If the proposal were kept, the commit of another entry at this index would
+        // be mistaken for the commit of the proposed table.
+        if registration.is_err() || self.member.log().term(index) != Some(term) {
             return Err(RaftMemberError::State("the leader could not append an entry").into());
         }
         Ok(())

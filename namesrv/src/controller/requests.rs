@@ -312,16 +312,17 @@ impl ControllerRequestProcessor {
         }
     }
 
-    /// Records a broker's heartbeat or forwards it to the leader, and responds from a task.
+    /// Records a broker's heartbeat, or forwards it to the leader. A spawned task sends the
+    /// response.
     fn start_heartbeat(
         self: &Arc<Self>,
         connection: &Arc<Connection>,
-        local: &mut ControllerConnectionState,
-        view: &RemotingRequestView<'_>,
+        connection_state: &mut ControllerConnectionState,
+        request: &RemotingRequestView<'_>,
     ) -> Result<()> {
-        self.authorize(connection, view)?;
-        let permit = reserve(&self.pending_change_permits, view)?;
-        let command = view.to_command();
+        self.authorize(connection, request)?;
+        let permit = reserve(&self.pending_change_permits, request)?;
+        let command = request.to_command();
         let this = Arc::clone(self);
 
         // A broker that cannot reach the leader sends its heartbeat to a follower, and names the
@@ -333,23 +334,23 @@ impl ControllerRequestProcessor {
         });
         if is_for_followed_leader {
             let work = async move { this.forward(command).await };
-            self.respond_later(connection, view, permit, work);
+            self.respond_later(connection, request, permit, work);
             return Ok(());
         }
 
         let heartbeat: ReplicaHeartbeat = command.json().map_err(invalid)?;
         let group = heartbeat.broker_name.clone();
 
-        // When a broker's connection closes, the elector is told about it. That applies only to
-        // direct heartbeats: a forwarded one arrives on a follower's connection, whose end says
+        // Mark the connection, so that the elector is told when it closes. Do so only for a direct
+        // heartbeat. A forwarded heartbeat arrives on a follower's connection, whose closing says
         // nothing about the broker.
-        local.has_received_heartbeats |= forward_to.is_none();
+        connection_state.has_received_heartbeats |= forward_to.is_none();
 
         // Record the heartbeat here and not in the spawned task. Otherwise the elector could learn
         // that the connection has closed before it sees the heartbeat.
         let (term, replica_id) = self.record_heartbeat(connection.id(), heartbeat)?;
         let work = async move { this.answer_heartbeat(term, &group, replica_id).await };
-        self.respond_later(connection, view, permit, work);
+        self.respond_later(connection, request, permit, work);
         Ok(())
     }
 
@@ -508,21 +509,22 @@ impl ControllerRequestProcessor {
         }
     }
 
-    /// Calls `step` with the leader's state and the current time, now and after each round of the
-    /// Raft thread, until `step` returns `Some`.
+    /// Calls `attempt` until it returns `Some`: once now, and again after each round of the Raft
+    /// thread. `attempt` gets the leader's state and the current time. Returns `None` if `timeout`
+    /// passes or `term` ends first.
     ///
-    /// `step` is called only while the state is *settled*: this name server holds the lease of
-    /// `term` and, if `group` is given, also holds the lease for that group and has no change of it
-    /// in flight. Returns `None` if `timeout` passes or the term ends first.
+    /// `attempt` is called only while the state is *settled*. That requires that this name server
+    /// holds the leader's lease in `term`. If a broker group is given in `group`, the lease must
+    /// also be valid for that group, and no change to the group may be in flight.
     async fn when_settled<T>(
         &self,
         (term, group): (u64, Option<&str>),
         timeout: Duration,
-        mut step: impl FnMut(&mut ControllerLeaderState, Duration) -> Option<T>,
+        mut attempt: impl FnMut(&mut ControllerLeaderState, Duration) -> Option<T>,
     ) -> Option<T> {
         let deadline = tokio::time::Instant::now() + timeout;
         loop {
-            // Register before checking, so that no notification is missed.
+            // Subscribe to the notification before checking the state, so that no round is missed.
             let round_ended = pin!(self.shared.raft_loop_iteration_ended.notified());
 
             {
@@ -536,7 +538,7 @@ impl ControllerRequestProcessor {
                     && group.is_none_or(|group| {
                         leader.has_lease_for(group, now) && !leader.is_changing(group)
                     });
-                if is_settled && let Some(result) = step(leader, now) {
+                if is_settled && let Some(result) = attempt(leader, now) {
                     return Some(result);
                 }
             }
@@ -682,63 +684,73 @@ impl ControllerRequestProcessor {
         self.once_settled((term, None), read_statuses).await
     }
 
-    /// Promotes a member to master, and responds once it has taken over. Fails if another member is
-    /// elected instead, or if the outcome is still unknown after [`PROMOTE_TIMEOUT`].
+    /// Promotes a member of a broker group to master, and responds once that member has taken over.
+    /// Fails if another member is elected instead, or if the outcome is still unknown after
+    /// [`PROMOTE_TIMEOUT`].
     async fn elect_master(
         &self,
         term: u64,
         fields: &ElectMasterRequestHeader,
     ) -> Result<RemotingCommand> {
         let group = fields.broker_name.as_str();
-        let scope = (term, Some(group));
+        let term_and_group = (term, Some(group));
 
         // Without a broker id, or with a negative one, the elector chooses the member.
-        let target = fields
+        let requested_id = fields
             .broker_id
             .filter(|broker_id| *broker_id >= 0)
             .map(i64::unsigned_abs);
 
-        // Ask the elector for the promotion. An orderly switchover (`Awaited`) is carried out by
-        // later heartbeats. A forced election is staged immediately, and comes with an estimate of
-        // the data that it loses.
+        // Ask the elector for the promotion. An orderly switchover (`Awaited`) is carried out
+        // during later heartbeats. A forced election is staged for the Raft log immediately, and
+        // comes with an estimate of the data that it loses.
         let promote = |leader: &mut ControllerLeaderState, now| {
-            let epoch = row_of(leader, &fields.cluster_name, group)?.map_or(0, |row| row.epoch);
+            let epoch = row_of(leader, &fields.cluster_name, group)?
+                .map_or(0, |group_state| group_state.epoch);
             let table = &leader.committed_table;
-            let times = (now, runtime::time::unix_ms());
-            match leader
-                .master_elector
-                .promote(table, group, target, fields.accept_loss, times)?
-            {
+            let monotonic_and_unix_time = (now, runtime::time::unix_ms());
+            match leader.master_elector.promote(
+                table,
+                group,
+                requested_id,
+                fields.accept_loss,
+                monotonic_and_unix_time,
+            )? {
                 MasterPromotionOutcome::Awaited(promoted_id) => Ok((promoted_id, epoch, None)),
                 MasterPromotionOutcome::Forced(change, loss) => {
-                    let promoted_id = change.state.as_ref().map_or(0, |row| row.master);
+                    let promoted_id = change
+                        .state
+                        .as_ref()
+                        .map_or(0, |group_state| group_state.master);
                     self.stage(leader, *change)?;
                     Ok((promoted_id, epoch, Some(loss.to_string())))
                 }
             }
         };
-        let (promoted_id, old_epoch, estimated_loss) = self.once_settled(scope, promote).await?;
+        let (promoted_id, old_epoch, estimated_loss) =
+            self.once_settled(term_and_group, promote).await?;
 
-        // Wait until the member has taken over, or another member has been elected instead. The
-        // closure returns `None` to keep waiting.
+        // Wait until the promoted member has taken over, or another member has been elected
+        // instead. The closure returns `None` to keep waiting.
         let check_outcome = |leader: &mut ControllerLeaderState, now| {
-            let row = leader.committed_table.get(group)?;
-            if row.master != promoted_id {
+            let group_state = leader.committed_table.get(group)?;
+            if group_state.master != promoted_id {
                 // If the epoch is unchanged, the old master is still in place. A later epoch
                 // means that another member has won an election.
-                let error = ControllerRequestError::OtherElected(row.master);
-                return (row.epoch > old_epoch).then_some(Err(error));
+                let error = ControllerRequestError::OtherElected(group_state.master);
+                return (group_state.epoch > old_epoch).then_some(Err(error));
             }
-            has_taken_over(leader, row, now).then(|| Ok(row.clone()))
+            has_taken_over(leader, group_state, now).then(|| Ok(group_state.clone()))
         };
         let outcome = self
-            .when_settled(scope, PROMOTE_TIMEOUT, check_outcome)
+            .when_settled(term_and_group, PROMOTE_TIMEOUT, check_outcome)
             .await;
-        let row = outcome.ok_or(OutcomeUnknown(
+        let election_result = outcome.ok_or(OutcomeUnknown(
             "the member has not taken over in time, or the controller's leader has changed",
-        ))??;
+        ))?;
+        let group_state = election_result?;
 
-        Ok(elect_master_response(row, estimated_loss))
+        Ok(elect_master_response(group_state, estimated_loss))
     }
 
     /// Removes members or a whole group from the table, and responds once that is committed.

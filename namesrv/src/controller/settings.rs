@@ -50,7 +50,8 @@ pub(crate) struct ControllerSettings {
 }
 
 impl ControllerSettings {
-    /// Validates the controller's keys. Returns `None` if `enableControllerInNamesrv` is off.
+    /// Reads and validates the controller's settings from the name server's configuration. Returns
+    /// `None` if `enableControllerInNamesrv` is off.
     pub(crate) fn read(config: &NamesrvConfig) -> Result<Option<Self>, ControllerConfigError> {
         if !config.enable_controller_in_namesrv {
             return Ok(None);
@@ -59,12 +60,13 @@ impl ControllerSettings {
         let peers_by_name = parse_peers(&config.controller_d_leger_peers)?;
         let self_id = &config.controller_d_leger_self_id;
 
-        // Raft ids are assigned from 1 in the order of the names. Find this name server's id and
-        // port.
-        let self_entry = (1..)
-            .zip(&peers_by_name)
-            .find(|(_, (name, _))| *name == self_id);
-        let Some((raft_id, (_, &(_, port)))) = self_entry else {
+        // The peers get Raft ids from 1, in the order of their names. This name server is the peer
+        // named `self_id`.
+        let own_id_and_port = (1..).zip(&peers_by_name).find_map(|(raft_id, peer)| {
+            let (name, (_address, port)) = peer;
+            (name == self_id).then_some((raft_id, *port))
+        });
+        let Some((raft_id, port)) = own_id_and_port else {
             return Err(ControllerConfigError {
                 key: "controllerDLegerSelfId",
                 reason: format!("expected an id of controllerDLegerPeers, found `{self_id}`"),
@@ -74,7 +76,8 @@ impl ControllerSettings {
         let election_timeout = read_election_timeout(config)?;
         let authorized_accounts = read_accounts(config)?;
 
-        // By default, the controller's files are next to the KV file.
+        // By default, the controller's directory is next to the name server's key-value file
+        // (`kvConfigPath`).
         let store_path = match config.controller_store_path.as_str() {
             "" => config.kv_config_path.with_file_name("controller"),
             path => PathBuf::from(path),

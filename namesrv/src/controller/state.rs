@@ -69,8 +69,8 @@ impl SharedLeadership {
         self.started.elapsed()
     }
 
-    /// Adds the controller's metrics. This name server counts as the leader only while it holds the
-    /// lease.
+    /// Adds the controller's metrics to `page`. This name server counts as the leader only while it
+    /// holds the leader's lease.
     pub(super) fn add_metrics(&self, page: &mut MetricsPage) {
         let state = self.state.lock();
         let now = self.now();
@@ -92,17 +92,19 @@ impl SharedLeadership {
             state.term,
         );
 
+        // Only the leader knows the status of the broker groups.
         let groups = leader.map_or_else(Vec::new, |leader| {
             leader.master_elector.status(&leader.committed_table, now)
         });
-        // Only the leader knows the status of the groups. It skips groups without a running member:
-        // they may have been removed on purpose, so their lack of a master is no reason for an
-        // alert.
+
+        // Skip the groups without a running member. Such a group may have been removed on purpose,
+        // so its lack of a master should not raise an alert.
         let has_running_member =
             |group: &&BrokerGroupFailoverStatus| group.members.values().any(|m| m.is_alive);
         let to_series = |group: &BrokerGroupFailoverStatus| {
             let labels = vec![("broker_name", label(&group.broker_name))];
-            (labels, i64::from(group.problem.is_some()))
+            let has_no_master = group.problem.is_some();
+            (labels, i64::from(has_no_master))
         };
         page.gauges(
             "rocketmq_controller_group_without_master",

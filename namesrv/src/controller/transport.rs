@@ -73,8 +73,8 @@ pub(super) struct RaftPeerSender {
 }
 
 impl RaftPeerSender {
-    /// Sends the encoded messages from `bodies` one at a time, until the channel closes. After a
-    /// failure, it reports the peer as lost to the Raft thread and pauses.
+    /// Sends the encoded Raft messages from `bodies` to the peer, one at a time, until the channel
+    /// closes. After a failed send, tells the Raft thread that the peer is lost, and pauses.
     pub(super) async fn run(self, mut bodies: mpsc::Receiver<Bytes>) {
         let peer = &self.peer;
         let address = &self.peer.address;
@@ -90,10 +90,8 @@ impl RaftPeerSender {
 
             let failure_reason = match call.await {
                 Ok(response) if response.is_success() => {
-                    if failure_log_throttle
-                        .record_success(Instant::now())
-                        .is_some()
-                    {
+                    let ended_outage = failure_log_throttle.record_success(Instant::now());
+                    if ended_outage.is_some() {
                         tracing::info!("controller: {peer} is reachable again");
                     }
                     continue;
@@ -102,7 +100,8 @@ impl RaftPeerSender {
                 Err(error) => error.to_string(),
             };
 
-            if failure_log_throttle.record_failure(Instant::now(), &failure_reason) {
+            let should_log = failure_log_throttle.record_failure(Instant::now(), &failure_reason);
+            if should_log {
                 tracing::warn!("controller: cannot send to {peer}: {failure_reason}");
             }
             let _ = self

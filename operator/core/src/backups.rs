@@ -70,21 +70,21 @@ pub fn pending_status(backup: &RocketBackup, reason: &str, now: &Time) -> Rocket
     status(backup, BackupPhase::Pending, ready, now)
 }
 
-/// Returns the status that follows from the brokers' responses: Completed if every group has been
-/// backed up, and Running otherwise.
+/// Computes the status of `backup` from the brokers' responses, one for each broker group. The
+/// phase is `Completed` if every group has been backed up, and `Running` otherwise.
 pub fn status_from_progress(
     backup: &RocketBackup,
     responses: &[(BackupSourcePod, BackupProgress)],
     now: &Time,
 ) -> RocketBackupStatus {
-    // Sort the groups into those that are backed up and those that are still awaited.
+    // Collect the groups that are backed up. For each other group, collect the reason for waiting.
     let mut completed = Vec::new();
     let mut wait_reasons = Vec::new();
-    for (target, response) in responses {
-        match (response, &target.pod) {
+    for (source, response) in responses {
+        match (response, &source.pod) {
             (BackupProgress::Done { time, bytes }, Some(pod)) => {
                 completed.push(BrokerGroupBackupStatus {
-                    name: target.group.clone(),
+                    name: source.group.clone(),
                     pod: pod.clone(),
                     time: Time(Timestamp::from_millisecond(*time).unwrap_or(now.0)),
                     size_bytes: *bytes,
@@ -94,30 +94,32 @@ pub fn status_from_progress(
                 wait_reasons.push(format!("{pod}: {reason}"))
             }
             (_, Some(pod)) => wait_reasons.push(format!("{pod} is backing up its store")),
-            (_, None) => wait_reasons.push(format!("{} has no master", target.group)),
+            (_, None) => wait_reasons.push(format!("{} has no master", source.group)),
         }
     }
 
     if !wait_reasons.is_empty() {
-        let ready = ConditionUpdate::new(READY, false, "Running", list(&wait_reasons));
+        let ready_condition = ConditionUpdate::new(READY, false, "Running", list(&wait_reasons));
         return RocketBackupStatus {
             broker_groups: completed,
-            ..status(backup, BackupPhase::Running, ready, now)
+            ..status(backup, BackupPhase::Running, ready_condition, now)
         };
     }
 
     let size_bytes = completed.iter().map(|group| group.size_bytes).sum();
     let size = format_size(size_bytes);
     let message = format!("backed up {size} from {} broker groups", completed.len());
-    let ready = ConditionUpdate::new(READY, true, "Completed", message);
-    let keep = keep_seconds(backup).map(|seconds| SignedDuration::from_secs(seconds.into()));
+    let ready_condition = ConditionUpdate::new(READY, true, "Completed", message);
+    let retention = keep_seconds(backup).map(|seconds| SignedDuration::from_secs(seconds.into()));
 
     RocketBackupStatus {
         completed_at: Some(now.clone()),
-        expires_at: keep.and_then(|keep| Some(Time(now.0.checked_add(keep).ok()?))),
+        expires_at: retention
+            .and_then(|duration| now.0.checked_add(duration).ok())
+            .map(Time),
         size_bytes: Some(size_bytes),
         broker_groups: completed,
-        ..status(backup, BackupPhase::Completed, ready, now)
+        ..status(backup, BackupPhase::Completed, ready_condition, now)
     }
 }
 

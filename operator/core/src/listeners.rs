@@ -51,26 +51,27 @@ impl AddressResolver<'_> {
         self.services.get(name.as_str()).copied()
     }
 
-    /// Returns the host that clients use, with `port`, to reach the pods of the internal Service
-    /// `name` through this listener. Returns `None` until Kubernetes has set up that route.
+    /// Returns the host at which clients reach, through this listener, the pods of the internal
+    /// Service `service_name`. Clients connect to that host on `port`. Returns `None` until
+    /// Kubernetes has set up the route to the pods.
     ///
     /// A host from the spec takes precedence over the address that Kubernetes assigns. For node
-    /// ports and host ports, that address is the IP of the node on which `pod` runs.
+    /// ports and host ports, the assigned address is the IP of the node on which `pod` runs.
     fn host(
         &self,
-        name: &str,
+        service_name: &str,
         is_name_server: bool,
         pod: Option<&str>,
         port: i32,
     ) -> Option<String> {
         let listener = self.listener;
-        let configured_host = listener.host_of(name, is_name_server);
+        let configured_host = listener.host_of(service_name, is_name_server);
         let node_ip = || self.observed.pod(pod?)?.node_ip.clone();
-        let service = self.service(name);
+        let service = self.service(service_name);
 
         match listener.r#type {
-            // A pod that was created without this listener gets it only when it restarts. Until
-            // then, the ports of its node may lead to another listener.
+            // A pod that was created before this listener was added opens the listener's ports only
+            // when it restarts. Until then, these ports of its node may belong to another listener.
             ListenerType::HostPort => {
                 let observed_pod = pod.and_then(|pod| self.observed.pod(pod));
                 if observed_pod.is_some_and(|pod| pod.listener(&listener.name).is_none()) {
@@ -79,16 +80,18 @@ impl AddressResolver<'_> {
                 configured_host.or_else(node_ip)
             }
             // Wait until the Service really has the node port. If Kubernetes has rejected the port,
-            // it leads to some other Service.
+            // the port may belong to some other Service.
             ListenerType::NodePort => {
                 let mut ports = service?.spec.as_ref()?.ports.iter().flatten();
-                ports.find(|service_port| service_port.node_port == Some(port))?;
+                if !ports.any(|service_port| service_port.node_port == Some(port)) {
+                    return None;
+                }
                 configured_host.or_else(node_ip)
             }
             ListenerType::LoadBalancer => {
                 let balancer = service?.status.as_ref()?.load_balancer.as_ref()?;
-                let first = balancer.ingress.as_ref()?.first()?;
-                configured_host.or_else(|| first.ip.clone().or_else(|| first.hostname.clone()))
+                let ingress = balancer.ingress.as_ref()?.first()?;
+                configured_host.or_else(|| ingress.ip.clone().or_else(|| ingress.hostname.clone()))
             }
             ListenerType::ClusterIP => {
                 configured_host.or(service?.spec.as_ref()?.cluster_ip.clone())
@@ -96,7 +99,8 @@ impl AddressResolver<'_> {
         }
     }
 
-    /// Resolves the addresses of all name servers and brokers, and notes which are still missing.
+    /// Resolves the addresses at which clients reach the name servers and brokers through this
+    /// listener, and notes which addresses are still missing.
     fn addresses(&self, cluster: &ValidatedClusterSpec) -> ListenerAddresses {
         let listener = self.listener;
         let mut addresses = ListenerAddresses::default();
@@ -105,31 +109,34 @@ impl AddressResolver<'_> {
         for desired in desired_pods(cluster) {
             let pod = &desired.pod;
             let is_broker = desired.component == ClusterComponent::Broker;
+            let is_name_server = !is_broker;
 
             // Find the internal Service of the pod, and the ports that clients use. The name
             // servers share a Service that is named after their StatefulSet, and have no gRPC port.
             // Each broker has a Service that is named after its pod.
             let (service_name, port, grpc_port) = match listener.first_port {
-                first_port if !is_broker => (
-                    &desired.stateful_set,
-                    first_port.unwrap_or(NAME_SERVER_PORT),
-                    0,
-                ),
+                first_port if is_name_server => {
+                    let port = first_port.unwrap_or(NAME_SERVER_PORT);
+                    let no_grpc_port = 0;
+                    (&desired.stateful_set, port, no_grpc_port)
+                }
                 None => (pod, BROKER_PORT, BROKER_GRPC_PORT),
                 Some(_) => match numbered_ports(listener, desired.group, desired.ordinal) {
                     Some(ports) => (pod, ports.main, ports.grpc),
-                    // The listener has no ports for a broker that is being removed.
+                    // The listener's port range has no room for this broker, which happens only to
+                    // a broker that is being removed.
                     None => continue,
                 },
             };
 
-            let Some(host) = self.host(service_name, !is_broker, Some(pod), port) else {
-                let missing =
+            let Some(host) = self.host(service_name, is_name_server, Some(pod), port) else {
+                let describe_missing =
                     || format!("{pod} has no address of the listener {} yet", listener.name);
-                addresses.missing.get_or_insert_with(missing);
+                addresses.missing.get_or_insert_with(describe_missing);
 
-                // If the broker's Service exists but is not up to date, clients can still use its
-                // former address. Marking the broker as pending keeps that address published.
+                // If the broker's Service exists but is not up to date, clients can still use the
+                // address that was published for the broker earlier. Marking the broker as pending
+                // keeps that address published.
                 if is_broker && self.service(service_name).is_some() {
                     addresses.pending.insert(pod.clone());
                 }
@@ -148,7 +155,9 @@ impl AddressResolver<'_> {
         }
 
         addresses.grpc_bootstrap = listener.grpc_bootstrap_port.and_then(|port| {
-            let host = self.host(&names::grpc_bootstrap(&cluster.name), false, None, port)?;
+            let service_name = names::grpc_bootstrap(&cluster.name);
+            let is_name_server = false;
+            let host = self.host(&service_name, is_name_server, None, port)?;
             Some(host_port(&host, port))
         });
         addresses.name_servers = (!name_servers.is_empty()).then(|| name_servers.join(";"));

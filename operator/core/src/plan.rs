@@ -248,10 +248,11 @@ pub struct DesiredPod {
     pub ordinal: i32,
 }
 
-/// Returns every pod that a cluster should have, which is none while it is hibernated.
+/// Returns every pod that a cluster should have. A hibernated cluster should have no pods.
 ///
-/// The name servers come first, then each broker group, each from the highest ordinal down. A
-/// rolling restart starts from this order.
+/// The name servers come first, followed by the broker groups. Within each StatefulSet, the pods
+/// are listed from the highest ordinal down. A rolling restart uses this order as its starting
+/// point.
 pub fn desired_pods(cluster: &ValidatedClusterSpec) -> Vec<DesiredPod> {
     if cluster.hibernated {
         return Vec::new();
@@ -294,10 +295,12 @@ fn is_surplus_member(cluster: &ValidatedClusterSpec, pod: &str) -> bool {
 
 /// Makes the plan for one reconcile from the requested spec and the observed state.
 ///
-/// The first steps turn a copy of the spec into the spec that can be applied now: each `recall`
-/// restores the progress of earlier reconciles, and later steps advance that progress. The
-/// remaining steps build the objects and compare them with the running pods. Along the way, each
-/// step reports the changes that it refuses and what it is waiting for.
+/// The first steps turn a copy of the requested spec into the spec that can be applied now. Among
+/// them, the `recall` functions restore the progress of earlier reconciles, and the steps after
+/// them advance that progress. The remaining steps build the Kubernetes objects and compare them
+/// with the running pods.
+///
+/// Each step reports the changes that it refuses, and what it is waiting for.
 pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> ReconcilePlan {
     // Complete a copy of the spec with the progress that earlier reconciles have recorded.
     let mut cluster = cluster.clone();
@@ -307,8 +310,9 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     let mut rollout_guard = rollback::RolloutGuard::recall(&mut cluster, observed);
     security::apply_effective_security(&mut cluster, observed);
 
-    // A switch to or from dledger, and an abandoned migration, put the whole cluster on hold. Each
-    // later refusal blocks only its own change.
+    // Two refusals put the whole cluster on hold: that of a switch to or from dledger, and that of
+    // an abandoned migration. Every refusal that is added later blocks only the change that it
+    // refuses.
     let mut refusals = Vec::from_iter(reject_dledger_switch(&cluster, observed));
     refusals.extend(migration::recall(&mut cluster, observed));
     let is_on_hold = !refusals.is_empty();
@@ -344,8 +348,8 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         failover::FailoverRolloutPlan::default()
     };
 
-    // `cluster` is final from here on, so the objects can be built. They keep their old pod
-    // templates while an operator update or an image check is pending.
+    // `cluster` is final from here on, so the Kubernetes objects can be built. The StatefulSets
+    // keep their old pod templates while an operator update or an image check is pending.
     let (mut objects, waiting_update) = update::build_effective(&cluster, observed);
     let update = waiting_update.or_else(|| rollout_guard.pending_update(&cluster));
     image_plan.hold_templates(observed, &mut objects);
@@ -355,8 +359,8 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         hibernate::stop_all(&mut objects);
     }
 
-    // A pod that is down and is not expected back must not use up its disruption budget. That
-    // applies if the user ignores the pod, or if it is leaving its group.
+    // A pod that is down and is not expected back must not count against its PodDisruptionBudget. A
+    // pod is not expected back if the user has marked it as ignored, or if it is leaving its group.
     let is_given_up = |name: &str| {
         let is_surplus = is_surplus_member(&cluster, name);
         observed
@@ -365,6 +369,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     };
     objects.pod_disruption_budgets = disruption_budget::build(&cluster, is_given_up);
 
+    // For the groups that are being removed, record since when their masters have been absent.
     scaling::lost::record(&cluster, observed, &mut objects);
 
     // Decide which volumes are kept, and which ones grow.
@@ -385,11 +390,14 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         });
     }
 
-    // Compare the running servers with the objects. Some need new values for dynamic keys, and some
-    // need a restart. A fence is held back if the broker cannot be spared yet.
+    // Compare the running servers with the objects. Some servers need new values for config keys
+    // that can change at runtime, and some need a restart.
     let mut config_updates = dynamic_config::configure(&cluster, &mut objects, observed);
     let rolling_restart = plan_rolling_restart(&cluster, &objects, observed);
     assert_one_restart_per_group(&rolling_restart.restarts);
+
+    // A config update that stops a broker from accepting messages is a fence. Hold a fence back if
+    // its broker cannot be spared yet.
     let fence_wait = dynamic_config::hold_fences(
         &cluster,
         observed,
@@ -397,8 +405,9 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         &mut config_updates,
     );
 
-    // The rollout guard notes which settings work, and rolls back those that fail. This is the last
-    // change to the records, so they can be written into the objects afterwards.
+    // The rollout guard notes which settings work, and rolls back those that fail. It is the last
+    // step that changes the operator's records about the StatefulSets, so the records are then
+    // written into the objects.
     if may_scale {
         refusals.extend(rollout_guard.review(&cluster, observed, &objects, &rolling_restart));
     }
@@ -423,7 +432,8 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     };
     refusals.extend(rebuilds.refusals);
 
-    // Protect from eviction the pods whose claims would be deleted if they stopped.
+    // A claim that is being deleted survives only while its pod runs. Protect such pods from
+    // eviction.
     let claim_refusals =
         terminating_claims::protect(&cluster, observed, &rolling_restart.outdated, &mut objects);
 
@@ -465,8 +475,8 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         changes_record: may_act && objects.records != observed.records,
         cluster,
         objects,
-        // Refusals about claims come first, so that the commands in their messages survive when the
-        // status message is truncated.
+        // Refusals about claims come first. Their messages contain commands for the user, which
+        // must not be cut off when the status message is truncated.
         refusals: [claim_refusals, refusals].concat(),
         scaling,
         migration,
@@ -509,8 +519,9 @@ fn choose_disruption(
     membership_step: Option<PlannedMembershipStep>,
     rebuild: Option<PodRestart>,
 ) -> Option<DisruptivePlanStep> {
-    // First come the restarts without which a group may have no master: those that turn failover on
-    // or off, and the one that completes a migration's takeover.
+    // Highest priority goes to the restarts without which a group may have no master. These are the
+    // restarts that turn failover on or off, and the restart that makes a new broker master at the
+    // end of a migration.
     let mode_restarts = failover::mode_restarts(cluster, observed);
     if !mode_restarts.is_empty() {
         return Some(DisruptivePlanStep::Restart(mode_restarts));
@@ -526,8 +537,8 @@ fn choose_disruption(
         return Some(DisruptivePlanStep::Rebuild(restart));
     }
 
-    // The next restart of a rolling restart may turn into a volume replacement, or may need a
-    // switchover first.
+    // Next comes the rolling restart. Its next pod may need a new volume instead of a plain
+    // restart. If that pod is a master, it may first have to hand over its role in a switchover.
     if let Some(step) = pools::replacement(cluster, observed, &rolling_restart.restarts) {
         return Some(step);
     }
@@ -540,7 +551,8 @@ fn choose_disruption(
         ));
     }
 
-    // With nothing else to do, let the controller forget the groups that it no longer manages.
+    // With nothing else to do, make the failover controller forget a group that it no longer
+    // manages.
     failover::forget_unused(cluster, observed).map(DisruptivePlanStep::ChangeMembers)
 }
 
@@ -554,11 +566,12 @@ fn assert_one_restart_per_group(restarts: &[PodRestart]) {
     );
 }
 
-/// Asserts in debug builds that no broker which the plan stops loses the only copy of some
-/// messages, or costs its dledger group the majority.
+/// Asserts in debug builds that each broker that the plan stops can be stopped safely. The stop
+/// must not destroy the only copy of any message, and must not leave a dledger group without a
+/// majority.
 ///
-/// Several modules choose pods to stop. This check catches one that forgets to ask the `gate`
-/// module.
+/// Several modules choose pods to stop, and each of them must first ask the `gate` module whether
+/// the stop is safe. This check catches a module that forgets to ask.
 fn assert_safe_stops(plan: &ReconcilePlan, observed: &ObservedCluster) {
     let (stops, is_rebuild) = match &plan.disruption {
         Some(DisruptivePlanStep::Rebuild(pod)) => (std::slice::from_ref(pod), true),
@@ -581,22 +594,32 @@ fn assert_safe_stops(plan: &ReconcilePlan, observed: &ObservedCluster) {
             continue;
         }
 
-        // The volume is lost in a rebuild, or if its claim is being deleted and only this pod keeps
-        // it alive. Its messages must then also exist on all other brokers of the group, or on the
-        // old master of a migration.
+        // The broker loses its volume in a rebuild. It also loses the volume if the claim is being
+        // deleted and only this pod keeps the claim alive. In both cases, the broker's messages
+        // must also exist on all other brokers of the group, or on the old master of a migration.
         let group = ObservedBrokerGroup::observe(&plan.cluster, observed, group_number);
-        let peers = Vec::from_iter(group.brokers.iter().filter(|b| b.ordinal != ordinal));
-        let are_peers_in_sync = !peers.is_empty() && peers.iter().all(|b| b.in_sync == Some(true));
-        let has_copies = observed.is_truncated_copy(&plan.cluster, name) || are_peers_in_sync;
+        let peers = Vec::from_iter(
+            group
+                .brokers
+                .iter()
+                .filter(|broker| broker.ordinal != ordinal),
+        );
+        let are_peers_in_sync =
+            !peers.is_empty() && peers.iter().all(|broker| broker.in_sync == Some(true));
+        let old_master_has_all = observed.is_truncated_copy(&plan.cluster, name);
+        let has_copies_elsewhere = old_master_has_all || are_peers_in_sync;
         let loses_volume = is_rebuild || observed.claim_holder(name).is_some();
-        debug_assert!(has_copies || !loses_volume, "{name} loses a needed volume");
+        debug_assert!(
+            has_copies_elsewhere || !loses_volume,
+            "{name} loses a needed volume"
+        );
 
         // Unless the user forces the restart, a dledger group must keep its majority. A group that
-        // has already lost it must not lose another active voter.
+        // has already lost its majority must not lose another active voter.
         let is_forced = pod.restart == Some(PodRestartUrgency::Now);
         if !is_forced && let Some(raft) = &group.raft {
-            let (remaining, quorum) = raft.quorum_without(&names::member_id(ordinal));
-            let keeps_majority = remaining >= quorum.min(raft.active.len());
+            let (remaining_voters, quorum) = raft.quorum_without(&names::member_id(ordinal));
+            let keeps_majority = remaining_voters >= quorum.min(raft.active.len());
             debug_assert!(keeps_majority, "the majority needs {name}");
         }
     }
@@ -660,21 +683,22 @@ fn reject_unknown_fence(cluster: &ValidatedClusterSpec) -> Option<RejectedSpecCh
     })
 }
 
-/// Gives each existing StatefulSet in `objects` its current claim templates back, because
-/// Kubernetes does not allow changing them.
+/// Kubernetes does not allow changing the claim templates of a StatefulSet. So for each StatefulSet
+/// in `objects` that already exists, this replaces the desired templates with the live ones.
 ///
-/// Returns the StatefulSets for which the spec asks for larger volumes or another storage class, so
-/// that these changes can be made separately. A request for smaller volumes is added to `refusals`.
+/// Returns an expansion for each StatefulSet whose spec asks for larger volumes or another storage
+/// class, so that these changes can be made separately. If the spec asks for smaller volumes, a
+/// refusal is added to `refusals`.
 fn keep_claim_templates(
     cluster: &ValidatedClusterSpec,
     objects: &mut DesiredKubeObjects,
     observed: &ObservedCluster,
     refusals: &mut Vec<RejectedSpecChange>,
 ) -> Vec<VolumeExpansion> {
-    let replaced = &cluster.broker.replaced_volumes;
+    let replaced_volumes = &cluster.broker.replaced_volumes;
     let mut expansions = Vec::new();
-    for set in &mut objects.stateful_sets {
-        let Some(name) = set.metadata.name.clone() else {
+    for desired_set in &mut objects.stateful_sets {
+        let Some(name) = desired_set.metadata.name.clone() else {
             continue;
         };
 
@@ -682,14 +706,14 @@ fn keep_claim_templates(
         // yet, and volumes that are going to be replaced.
         let smallest_claim_size = observed
             .claims_of(&name)
-            .filter(|(pod, claim)| !replaced.contains(*pod) && claim.volume.is_some())
+            .filter(|(pod, claim)| !replaced_volumes.contains(*pod) && claim.volume.is_some())
             .map(|(_, claim)| &claim.size)
             .min_by_key(|size| size_bytes(size));
         let Some(live_set) = observed.stateful_set(&name) else {
-            // The StatefulSet is about to be created. If volumes were retained from an earlier one,
-            // it starts with their size. They then grow like any others, and the status shows their
-            // real size.
-            limit_claim_sizes(set, smallest_claim_size);
+            // The StatefulSet is about to be created. If an earlier StatefulSet has left volumes
+            // behind, limit the new templates to the size of those volumes. The volumes then grow
+            // through an ordinary expansion, and the status shows their real size.
+            limit_claim_sizes(desired_set, smallest_claim_size);
             continue;
         };
 
@@ -698,16 +722,20 @@ fn keep_claim_templates(
         else {
             continue;
         };
-        let Some(spec) = &mut set.spec else { continue };
+        let Some(spec) = &mut desired_set.spec else {
+            continue;
+        };
         let desired_claims = spec.volume_claim_templates.take().unwrap_or_default();
 
-        // Compare the requested size with the existing template. A volume can be smaller than its
-        // template, so growth is measured against the smallest volume.
-        if let (Some(to), Some(from)) = (claim_size(&desired_claims), claim_size(&live_claims)) {
+        // A request is too small if it is below the size of the live template. Growth is measured
+        // against the smallest volume instead, because a volume can be smaller than its template.
+        if let (Some(desired_size), Some(template_size)) =
+            (claim_size(&desired_claims), claim_size(&live_claims))
+        {
             let actual_size =
-                smaller_size(Some(from.clone()), smallest_claim_size).unwrap_or_default();
-            let shrinks = size_bytes(&to) < size_bytes(&from);
-            let grows = !shrinks && size_bytes(&to) > size_bytes(&actual_size);
+                smaller_size(Some(template_size.clone()), smallest_claim_size).unwrap_or_default();
+            let shrinks = size_bytes(&desired_size) < size_bytes(&template_size);
+            let grows = !shrinks && size_bytes(&desired_size) > size_bytes(&actual_size);
             let is_broker = name != names::name_server(&cluster.name);
             let changes_class =
                 is_broker && claim_class(&desired_claims) != claim_class(&live_claims);
@@ -717,23 +745,22 @@ fn keep_claim_templates(
                     uid: live_set.metadata.uid.clone().unwrap_or_default(),
                     stateful_set: name,
                     from: actual_size,
-                    to,
+                    to: desired_size,
                     claims: desired_claims,
                     changes_class,
-                    replaced: replaced.clone(),
+                    replaced: replaced_volumes.clone(),
                 });
             } else if shrinks {
                 refusals.push(RejectedSpecChange {
                     reason: RefusalReason::VolumeCannotShrink,
                     message: format!(
-                        "the volumes of {name} have {from}, but the spec asks for {to}: a volume cannot shrink; set storage.size to {from} or more"
+                        "the volumes of {name} have {template_size}, but the spec asks for {desired_size}: a volume cannot shrink; set storage.size to {template_size} or more"
                     ),
                 });
             }
         }
 
-        // In every case, apply the existing templates, without the status that Kubernetes has
-        // added.
+        // Always keep the live templates, but remove the status that Kubernetes has added to them.
         for claim in &mut live_claims {
             claim.status = None;
         }
@@ -846,7 +873,8 @@ impl PodAvailability {
 }
 
 /// Checks that a pod exists, is ready and responds to the operator. A broker must also be
-/// registered under its current address, and be in sync with `group` if that is given.
+/// registered with the name servers under its current address. If `group` is given, the broker must
+/// also be in sync with that group.
 ///
 /// The error describes the first problem found, and says whether the pod may still serve clients.
 pub fn check_healthy(
@@ -880,7 +908,8 @@ pub fn check_healthy(
         return Err(PodAvailability::NotServing.because(why));
     }
 
-    // The server's own explanation for not being ready is more precise than an event.
+    // If the server explains why it is not ready, prefer that explanation to the last Kubernetes
+    // event, which is less precise.
     if !pod.ready {
         let server_reason = pod.server.as_ref().and_then(|s| s.not_ready.as_ref());
         let why = with_detail(format!("{name} is not ready"), server_reason.or(last_event));
@@ -888,7 +917,7 @@ pub fn check_healthy(
     }
 
     // The pod is ready, so check what its server reports. Without a report, the operator cannot
-    // tell whether it serves clients.
+    // tell whether the server is serving clients.
     let Some(server) = &pod.server else {
         let why = format!("{name} is ready but does not answer the operator");
         return Err(PodAvailability::Unknown.because(why));
@@ -956,8 +985,8 @@ fn check_in_sync(
         return Ok(());
     };
 
-    // A broker has no role if its group has elected nobody, or if the broker does not report one.
-    // Failover elects a "master", and dledger a "leader".
+    // A broker has no role if its group has elected nobody, or if the broker does not report its
+    // role. The message calls the elected broker "master" with failover, and "leader" with dledger.
     let Some(role) = broker.role else {
         let why = match (&group.master, &group.failover) {
             (None, Some(_)) => format!("{} has no master", group.name),
@@ -967,8 +996,9 @@ fn check_in_sync(
         return Err(PodAvailability::Unknown.because(why));
     };
 
-    // With fixed roles, a master must send a master's report, and a slave a slave's. With dledger
-    // (`Member`) or failover, both roles send the same kind of report.
+    // Check that the broker's replication status fits its role. With dledger (`Member`) or
+    // failover, the status has the same variant for both roles. With fixed roles, a master must
+    // report `Master`, and a slave `Slave`.
     match (role, replication) {
         (_, ReplicationStatus::Member(_) | ReplicationStatus::Failover(_))
         | (BrokerStatusRole::Master, ReplicationStatus::Master { .. })
@@ -989,7 +1019,8 @@ fn check_in_sync(
         return Err(PodAvailability::Lagging.because(why));
     }
 
-    // `in_sync` is `None` if no master responds, which is not a fault of this broker.
+    // `in_sync` is `None` if no master responds. That is not a fault of this broker, so only
+    // `Some(false)` fails the check.
     if broker.in_sync == Some(false) {
         let is_far_behind = broker.lag_bytes.is_some_and(|lag| lag > MAX_LAG_BYTES);
         let why = if is_far_behind {

@@ -245,36 +245,38 @@ impl AppliedPodSettings {
         })
     }
 
-    /// Returns these settings with the operator's own containers set to the images of `other`.
+    /// Returns these pod settings with the images of `version`. Only the operator's own containers
+    /// are changed: the server container and the *tool containers*, which back up and restore.
     ///
-    /// If `other` has no backup or restore containers, the result has none either. The exception is
-    /// a pod with a restore container, which keeps them, because its broker must not start without
+    /// If `version` has no tool containers, they are removed from the result. However, a pod with a
+    /// restore container keeps all its tool containers, because its broker must not start without
     /// the restore.
-    pub(crate) fn with_images_of(mut self, other: &AppliedVersion) -> Self {
-        self.operator_version.clone_from(&other.operator_version);
+    pub(crate) fn with_images_of(mut self, version: &AppliedVersion) -> Self {
+        self.operator_version.clone_from(&version.operator_version);
 
-        // If the spec hashes are equal, only an operator update has brought the images that are
-        // replaced here, so the result still matches its spec. Otherwise the result mixes the
-        // settings of one spec with the images of another, so it gets no spec hash.
-        if self.spec_hash != other.spec_hash {
+        // The spec hash names the spec that these settings match. If `version` has the same hash,
+        // its images can differ only because the operator was updated, so the hash stays valid.
+        // Otherwise the result mixes the settings of one spec with the images of another spec, and
+        // matches neither.
+        if self.spec_hash != version.spec_hash {
             self.spec_hash.clear();
         }
 
         let pod = self.template.spec.get_or_insert_default();
         if let Some(server) = pod.containers.first_mut() {
-            server.image.clone_from(&other.image);
+            server.image.clone_from(&version.image);
         }
 
-        // Give the backup and restore containers the tools image of `other`, or remove them.
+        // Give the tool containers the tools image of `version`, or remove them.
         let replaced_tools_image = self.tools_image.clone();
-        self.tools_image.clone_from(&other.tools_image);
+        self.tools_image.clone_from(&version.tools_image);
         let is_tool_container = |container: &Container| is_tool(container, &replaced_tools_image);
         let has_restore_container = pod
             .init_containers
             .iter()
             .flatten()
             .any(|container| is_tool_container(container) && container.name == RESTORE);
-        let keeps_tools = has_restore_container || other.has_tools;
+        let keeps_tools = has_restore_container || version.has_tools;
 
         for containers in std::iter::once(&mut pod.containers).chain(&mut pod.init_containers) {
             containers.retain(|container| keeps_tools || !is_tool_container(container));
@@ -282,7 +284,7 @@ impl AppliedPodSettings {
                 .iter_mut()
                 .filter(|container| is_tool_container(container))
             {
-                container.image = Some(other.tools_image.clone());
+                container.image = Some(version.tools_image.clone());
             }
         }
 

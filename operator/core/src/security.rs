@@ -239,19 +239,20 @@ pub fn generate_ca(cluster: &str, now: i64) -> Result<SecretData, rcgen::Error> 
     Ok(pair(certificate.pem(), &key))
 }
 
-/// A new certificate for all servers of a cluster, signed by its authority.
+/// Issues a new server certificate that all servers of a cluster share, signed by the cluster's
+/// certificate `authority`. Returns the data of the Secret that holds the certificate.
 pub fn issue_certificate(
     cluster: &ValidatedClusterSpec,
     authority: &SecretData,
     now: i64,
 ) -> Result<SecretData, rcgen::Error> {
-    let name = &cluster.name;
+    let cluster_name = &cluster.name;
     let namespace = &cluster.namespace;
 
-    let servers = names::name_server(name);
+    let name_server_service = names::name_server(cluster_name);
     let mut hosts = vec![
-        servers.clone(),
-        format!("{servers}.{namespace}"),
+        name_server_service.clone(),
+        format!("{name_server_service}.{namespace}"),
         format!("*.{namespace}.svc"),
         format!("*.{namespace}.svc.cluster.local"),
         "localhost".to_owned(),
@@ -259,12 +260,13 @@ pub fn issue_certificate(
     let external_hosts = listener_hosts(cluster);
     hosts.extend(external_hosts.iter().cloned());
 
-    let mut parameters = parameters(&servers, hosts, now, CERTIFICATE_DAYS)?;
+    let mut parameters = parameters(&name_server_service, hosts, now, CERTIFICATE_DAYS)?;
     parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
 
-    // Record the listener hosts in the Secret, so that `covers_listeners` can tell when the
-    // certificate must be issued again.
-    let mut secret = sign(name, parameters, authority, now)?;
+    // Record in the Secret which external hosts of listeners the certificate covers.
+    // `covers_listeners` compares this list with the spec, to tell when a new certificate is
+    // needed.
+    let mut secret = sign(cluster_name, parameters, authority, now)?;
     secret.insert(
         LISTENER_HOSTS.to_owned(),
         Vec::from_iter(external_hosts).join("\n"),

@@ -37,8 +37,9 @@ pub struct SpecHash {
 impl SpecHash {
     /// Computes the fingerprints of a spec.
     ///
-    /// The patterns have no `..`, so that a new field does not compile until it is either hashed or
-    /// marked with `_` as one that changes no running pod.
+    /// The destructuring patterns below deliberately have no `..`. A new field of the spec then
+    /// causes a compile error until it is either hashed, or ignored with `_` because it changes no
+    /// running pod.
     pub fn from_spec(spec: &RocketClusterSpec) -> Self {
         let RocketClusterSpec {
             mode,
@@ -58,22 +59,23 @@ impl SpecHash {
             updates: _,
         } = spec;
 
-        // Hash only the fields of a listener that affect pods. Its other fields change only
+        // Hash only those fields of a listener that affect pods. The other fields affect only
         // Services and addresses.
         let listeners = BTreeMap::from_iter(listeners.iter().map(|listener| {
-            let on_node = listener.r#type == ListenerType::HostPort;
-            let fields = json!({"name": listener.name, "hostPort": on_node, "tls": listener.tls});
+            let uses_host_port = listener.r#type == ListenerType::HostPort;
+            let fields =
+                json!({"name": listener.name, "hostPort": uses_host_port, "tls": listener.tls});
             (format!("[{}]", listener.name), fields)
         }));
 
         let BootstrapSpec {
             restore,
-            // Not hashed, because each group records its own migration stage.
+            // Not hashed, because each broker group records its own migration stage.
             migration: _,
         } = bootstrap.clone().unwrap_or_default();
 
-        // Only `overrides` covers the pools, because each group records the settings of its own
-        // pool.
+        // The pools are hashed only into the `overrides` fingerprint. The `broker` fingerprint
+        // leaves them out, because each broker group records the settings of its own pool.
         let pools = BTreeMap::from_iter(broker.pools.iter().map(|pool| {
             (
                 format!("[{}]", pool.name),

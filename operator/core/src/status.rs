@@ -158,8 +158,8 @@ pub fn without_lag(reason: String) -> String {
     }
 }
 
-/// Builds the status of a cluster after its plan was carried out. Transition times and the start
-/// times of waits are taken over from the `previous` status.
+/// Builds the status of a cluster after its plan was carried out. The `previous` status supplies
+/// the time at which each condition last changed, and the time at which each wait began.
 pub fn status(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
@@ -174,12 +174,15 @@ pub fn status(
         .keys()
         .map(|group| ObservedBrokerGroup::observe(cluster, observed, *group))
         .collect();
+
+    // Each unhealthy pod, with the reason why it is unhealthy.
     let unhealthy: Vec<(&DesiredPod, String)> = desired
         .iter()
         .filter_map(|pod| Some((pod, check_pod_health(observed, pod, &groups).err()?.why)))
         .collect();
 
-    // `Progressing`, and `Ready` with `Reconciling` or `Stalled`.
+    // Compute the condition `Progressing`. Then compute the readiness verdict, which consists of
+    // the condition `Ready` and, if needed, either `Reconciling` or `Stalled`.
     let mut waiting = waits(plan, observed, &unhealthy, previous, now);
     let in_rolling_restart = is_rolling(plan, previous);
     let scale_in = scale_in::scale_in_status(plan, previous, now);
@@ -202,8 +205,8 @@ pub fn status(
     .verdict();
     waiting.extend(console_wait);
 
-    // `Degraded`. In a rolling restart, each group is expected to be one member short for a while,
-    // so no quorum is checked then.
+    // Compute the condition `Degraded`. During a rolling restart, each group is expected to lack
+    // one member for a while, so the groups' quorums are not checked then.
     let groups_to_check: &[ObservedBrokerGroup] = if in_rolling_restart { &[] } else { &groups };
     let mut degraded = degraded_condition(plan, observed, &desired, groups_to_check, &waiting, now);
     let restore_drill = backups::restore_drill(cluster, observed, previous);
@@ -222,30 +225,33 @@ pub fn status(
         degraded.add_cause(reason, message);
     }
 
-    // The broker rows, and the state of a restore, which depends on which brokers are ready.
-    let rows = broker_rows(plan, observed, &desired, &groups, &unhealthy);
-    let restored = backups::has_started_from_backup(cluster, &rows, previous);
+    // Build the rows of `status.brokers`. They show which brokers are ready, and so whether a
+    // restore from a backup has finished.
+    let all_broker_rows = broker_rows(plan, observed, &desired, &groups, &unhealthy);
+    let restored = backups::has_started_from_backup(cluster, &all_broker_rows, previous);
     let restored_at = backups::restored_at(cluster, observed, restored, previous, now);
 
     // The remaining conditions.
     let available = availability::available_condition(plan, observed, &desired, &groups);
     let update_pending_condition = update_pending(plan, previous);
-    let mut updates = vec![
+    let mut condition_updates = vec![
         verdict.ready,
         available,
         progressing,
         degraded,
         update_pending_condition,
     ];
-    updates.extend(verdict.stalled_or_reconciling);
-    updates.extend(security_warning(cluster, restored_at.as_ref(), now));
+    condition_updates.extend(verdict.stalled_or_reconciling);
+    condition_updates.extend(security_warning(cluster, restored_at.as_ref(), now));
 
-    // The totals. `brokerVolumeSize` covers only groups whose pool has no volume size of its own.
+    // Compute the totals. `brokerVolumeSize` covers only the StatefulSets that use the cluster-wide
+    // volume size, and not those whose broker pool sets its own size.
     let generation = cluster.generation;
-    let count_brokers =
-        |predicate: fn(&&BrokerStatus) -> bool| count(rows.iter().filter(predicate).count());
+    let count_brokers = |predicate: fn(&&BrokerStatus) -> bool| {
+        count(all_broker_rows.iter().filter(predicate).count())
+    };
     let is_replicated = groups.iter().any(|group| group.brokers.len() > 1);
-    let sets_with_shared_size = cluster
+    let stateful_sets_with_shared_size = cluster
         .broker
         .groups
         .iter()
@@ -256,7 +262,7 @@ pub fn status(
         applied_spec_hash: verdict.applied_spec_hash,
         operator_version: Some(cluster.operator_version.clone()),
         version: settings_version(plan),
-        conditions: conditions(updates, generation, previous, now),
+        conditions: conditions(condition_updates, generation, previous, now),
         name_servers: Some(name_servers_status(cluster, observed)),
         grpc: Some(grpc_status(cluster)),
         listeners: listener_statuses(observed),
@@ -268,23 +274,24 @@ pub fn status(
         scale_in,
         migration: plan.migration.rows.clone(),
         overrides: overrides(cluster, observed),
-        broker_volume_size: volume_size(observed, sets_with_shared_size),
+        broker_volume_size: volume_size(observed, stateful_sets_with_shared_size),
         name_server_volume_size: volume_size(observed, [names::name_server(&cluster.name)]),
         broker_groups: groups
             .iter()
-            .zip(rows.chunk_by(|a, b| a.name == b.name))
+            .zip(all_broker_rows.chunk_by(|a, b| a.name == b.name))
             .map(|(group, brokers)| group_status(cluster, group, brokers))
             .collect(),
         groups: scaled_groups(cluster),
         selector: Some(scale_selector(cluster)),
-        desired_brokers: Some(count(rows.len())),
+        desired_brokers: Some(count(all_broker_rows.len())),
         ready_brokers: Some(count_brokers(|row| row.ready)),
         up_to_date_brokers: Some(count_brokers(|row| row.up_to_date)),
         in_sync_brokers: is_replicated.then(|| count_brokers(|row| row.in_sync == Some(true))),
-        brokers: rows,
+        brokers: all_broker_rows,
     };
 
-    // The survival conditions need all rows, so they are computed before the rows are truncated.
+    // The survival conditions are derived from all broker rows. So compute them before the list of
+    // rows is truncated to its maximum length.
     let survival_conditions = survival::conditions(cluster, &status, previous, now);
     status.conditions.extend(survival_conditions);
     bounds::truncate_brokers(&mut status);
@@ -383,7 +390,8 @@ fn scaled_groups(cluster: &ValidatedClusterSpec) -> Option<i32> {
     Some(last_opened.map_or(0, |group| group + 1 - desired.start))
 }
 
-/// The condition `Progressing`. It describes the most important thing that the operator is doing.
+/// Builds the condition `Progressing`, which describes the most important thing that the operator
+/// is doing. The cases below are in order of importance.
 fn progressing_condition(
     plan: &ReconcilePlan,
     scale_in: Option<&ScaleInStatus>,
@@ -412,7 +420,8 @@ fn progressing_condition(
         return busy(ROLLING, &message);
     }
     if let Some(step) = plan.member_step() {
-        // A rolling restart promotes another member before it restarts a master.
+        // Before a rolling restart restarts a master, it promotes another member of the group. That
+        // promotion is reported as part of the rolling restart.
         let is_part_of_restart =
             in_rolling_restart && matches!(step.change, PlannedMembershipChange::Promote { .. });
         let reason = if is_part_of_restart {
@@ -445,7 +454,7 @@ fn progressing_condition(
 
     // No step is pending, but a group that is being removed may still be draining.
     match scale_in {
-        Some(row) => busy(scale_in::SCALING_IN, &row.message),
+        Some(scale_in_status) => busy(scale_in::SCALING_IN, &scale_in_status.message),
         None => idle("UpToDate", "everything runs as requested"),
     }
 }
@@ -470,12 +479,12 @@ fn restart_message(plan: &ReconcilePlan) -> Option<String> {
     ))
 }
 
-/// The value of `status.nameServers`: their addresses, and the readiness of each pod.
+/// Builds `status.nameServers`: the addresses of the name servers, and the readiness of each pod.
 fn name_servers_status(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> NameServersStatus {
-    let client_host = names::service_host(&names::name_server(&cluster.name), &cluster.namespace);
+    let service_host = names::service_host(&names::name_server(&cluster.name), &cluster.namespace);
     let pod_addresses: Vec<String> = (0..cluster.name_server.replicas)
         .map(|ordinal| {
             let host = names::name_server_pod_host(&cluster.name, &cluster.namespace, ordinal);
@@ -483,13 +492,15 @@ fn name_servers_status(
         })
         .collect();
 
-    // `desired_pods` lists the highest ordinal first, and the status the lowest.
+    // `desired_pods` lists the highest ordinal first. Reverse it, because the status lists the
+    // lowest ordinal first.
+    let no_broker_group = None;
     let pods: Vec<NameServerPodStatus> = desired_pods(cluster)
         .into_iter()
         .rev()
         .filter(|desired| desired.component == ClusterComponent::NameServer)
         .map(|desired| NameServerPodStatus {
-            ready: check_healthy(observed, &desired, None).is_ok(),
+            ready: check_healthy(observed, &desired, no_broker_group).is_ok(),
             placement: placement(observed.pod(&desired.pod)),
             pod: desired.pod,
         })
@@ -498,12 +509,12 @@ fn name_servers_status(
     NameServersStatus {
         ready: count(pods.iter().filter(|pod| pod.ready).count()),
         replicas: cluster.name_server.replicas,
-        address: format!("{client_host}:{NAME_SERVER_PORT}"),
+        address: format!("{service_host}:{NAME_SERVER_PORT}"),
         cluster_ip_address: observed
             .name_server_ip
             .as_ref()
             .map(|ip| host_port(ip, NAME_SERVER_PORT)),
-        http_address: Some(format!("http://{client_host}:{NAME_SERVER_PORT}")),
+        http_address: Some(format!("http://{service_host}:{NAME_SERVER_PORT}")),
         nodes: Some(pod_addresses.join(";")),
         pods,
     }
@@ -575,21 +586,21 @@ fn elapsed_seconds(wait: &ClusterWaitStatus, now: &Time) -> i64 {
     now.0.as_second() - wait.since.0.as_second()
 }
 
-/// The condition `UpdatePending`: whether the pods still lack the settings of this operator
-/// version.
+/// Builds the condition `UpdatePending`. After an operator upgrade, the condition is true until the
+/// pods have the settings of the new operator version.
 fn update_pending(plan: &ReconcilePlan, previous: Option<&RocketClusterStatus>) -> ConditionUpdate {
     let version = &plan.cluster.operator_version;
 
-    // The update is held back.
+    // The update of the pods has not begun, because something holds it back.
     if let Some(update) = &plan.update {
-        let from = update.from.as_deref().unwrap_or("an earlier version");
+        let old_version = update.from.as_deref().unwrap_or("an earlier version");
         let (reason, why) = match &update.blocker {
             _ if plan.cluster.paused => (PAUSED, "spec.paused is true"),
             Some(blocker) => (blocker.reason, blocker.message.as_str()),
             None => (WAITS_FOR_TURN, "other clusters come first"),
         };
         let message = format!(
-            "the pods keep the settings of operator {from} until their update to {version}: {why}"
+            "the pods keep the settings of operator {old_version} until their update to {version}: {why}"
         );
         return ConditionUpdate::new(UPDATE_PENDING, true, reason, message);
     }
@@ -599,8 +610,8 @@ fn update_pending(plan: &ReconcilePlan, previous: Option<&RocketClusterStatus>) 
     let mut previous_conditions = previous.iter().flat_map(|status| &status.conditions);
     let was_updating =
         previous_conditions.any(|c| c.type_ == UPDATE_PENDING && c.reason == UPDATING);
-    // An update that was rolled back stays unfinished, so that the next cluster in the queue does
-    // not get it.
+    // Clusters are updated one after another. An update that was rolled back counts as unfinished,
+    // so that the next cluster does not receive the same update.
     let is_rolled_back = plan
         .refusals
         .iter()
@@ -730,11 +741,12 @@ pub struct ReconcileFailure<'a> {
     pub needs_user_action: bool,
 }
 
-/// The status after a failed reconcile step: `Ready` and `Degraded` name the failure, and either
-/// `Stalled` or `Reconciling` is true.
+/// Builds the status after a failed reconcile step. The conditions `Ready` and `Degraded` name the
+/// failure, and either `Stalled` or `Reconciling` is true.
 ///
-/// `current` is the result of [`status`], if the reconcile got that far. Otherwise the `previous`
-/// status is the base, with `Available` set to `Unknown`.
+/// `current` is the result of [`status`], if the reconcile got that far, and the new status is
+/// based on it. Without `current`, the new status is based on `previous`, with `Available` set to
+/// `Unknown`.
 pub fn failed(
     operator_version: &str,
     current: Option<RocketClusterStatus>,
@@ -749,20 +761,22 @@ pub fn failed(
         needs_user_action,
     } = *failure;
 
-    let stalled_by_plan = find(current.as_ref(), STALLED)
+    let current_stalled_condition = find(current.as_ref(), STALLED)
         .map(|stalled| ConditionUpdate::new(STALLED, true, &stalled.reason, &stalled.message));
     let mut status = current.unwrap_or_else(|| {
         let last = previous.cloned().unwrap_or_default();
         with_unknown_availability(last, generation, previous, now)
     });
 
-    // The cluster is stalled if only the user can fix the failure, or if the plan had already
-    // stalled it. Otherwise a retry may succeed, so it is still reconciling.
-    let stalled_or_reconciling = if needs_user_action && !is_in_grace_period(reason, previous, now)
-    {
+    // The cluster is stalled if only the user can fix the failure. A grace period first gives other
+    // controllers the chance to fix it. The cluster also stays stalled if `current` says so. In all
+    // other cases a retry may succeed, so the cluster is still reconciling.
+    let is_stalled_by_failure = needs_user_action && !is_in_grace_period(reason, previous, now);
+    let stalled_or_reconciling = if is_stalled_by_failure {
         ConditionUpdate::new(STALLED, true, reason, message)
     } else {
-        stalled_by_plan.unwrap_or_else(|| ConditionUpdate::new(RECONCILING, true, reason, message))
+        current_stalled_condition
+            .unwrap_or_else(|| ConditionUpdate::new(RECONCILING, true, reason, message))
     };
     status
         .conditions
@@ -775,14 +789,15 @@ pub fn failed(
         status = with_condition(status, update, generation, previous, now);
     }
 
-    // Deployment tools ignore the conditions unless `observedGeneration` is the current one.
+    // Deployment tools ignore the conditions unless `observedGeneration` is the current generation.
     status.observed_generation = generation;
     // A spec is reported as applied only if all steps of its plan have succeeded, so keep the
     // previous hash.
     status.applied_spec_hash = previous.and_then(|last| last.applied_spec_hash.clone());
 
-    // The reason `WaitsForTurn` holds the cluster's place in the upgrade queue. Replace it, so that
-    // other clusters do not wait for this one.
+    // Clusters take turns at an operator upgrade, and the reason `WaitsForTurn` holds this
+    // cluster's place in the queue. Replace that reason, so that other clusters do not wait for
+    // this failing cluster.
     for condition in &mut status.conditions {
         if condition.reason == WAITS_FOR_TURN {
             condition.reason = "NotReady".to_owned();
@@ -942,9 +957,9 @@ fn wait(
     }
 }
 
-/// The condition `Degraded`: refused changes, unreachable volumes, failing pods, waits that take
-/// too long, and quorums at risk. The message lists the causes, and the first one in this order
-/// determines the reason.
+/// Builds the condition `Degraded`. Its possible causes are, in this order: refused spec changes,
+/// unreachable volumes, failing pods, waits that take too long, and quorums at risk. The message
+/// lists all causes that apply, and the first of them determines the condition's reason.
 ///
 /// Only the quorums of `groups_to_check` are checked.
 fn degraded_condition(
@@ -958,8 +973,8 @@ fn degraded_condition(
     let mut reason = plan.refusals.first().map(|refusal| refusal.reason.as_str());
     let mut sentences: Vec<String> = plan.refusals.iter().map(|r| r.message.clone()).collect();
 
-    // Pods cannot reach their volumes. The remedy comes first in the message, so that the command
-    // in it is not truncated.
+    // Pods that cannot reach their volumes. The remedy contains a command for the user. Put the
+    // remedy first, because the end of a long message is truncated.
     if let Some(remedy) = stranded_remedy(&plan.cluster, observed) {
         reason.get_or_insert("VolumesOutOfReach");
         sentences.insert(0, remedy);
@@ -980,7 +995,8 @@ fn degraded_condition(
         sentences.push(console_failure);
     }
 
-    // Waits that take too long, unless their pod or message is already reported above.
+    // Waits that take too long. Skip a wait if the pod that it waits for, or its message, is
+    // already reported above.
     for wait in waiting {
         let is_reported = failing_pods.iter().any(|pod| pod.name == wait.r#for)
             || sentences.contains(&wait.message);
@@ -993,16 +1009,17 @@ fn degraded_condition(
         }
     }
 
-    // Dledger groups that cannot lose another member. If the first refusal is `QuorumAtRisk`, its
-    // message already explains the risk, so it is not repeated.
+    // Dledger groups that cannot lose another member. If the first refused change was refused for
+    // `QuorumAtRisk`, its message already explains that risk, so skip this check.
     let is_quorum_reported = reason == Some(RefusalReason::QuorumAtRisk.as_str());
-    let is_missing = |pod: &str| {
+    let has_been_missing_for_long = |pod: &str| {
         waiting
             .iter()
             .any(|wait| wait.r#for == pod && elapsed_seconds(wait, now) >= MISSING_WAIT_SECONDS)
     };
     if !is_quorum_reported
-        && let Some(sentence) = groups_at_minimum_quorum(plan, groups_to_check, is_missing)
+        && let Some(sentence) =
+            groups_at_minimum_quorum(plan, groups_to_check, has_been_missing_for_long)
     {
         reason.get_or_insert(RefusalReason::QuorumAtRisk.as_str());
         sentences.push(sentence);
@@ -1033,7 +1050,8 @@ fn pod_failure_message(observed: &ObservedCluster, pod: &ObservedPod) -> String 
     })
 }
 
-/// The reason and message for `Degraded`, if this wait has lasted too long.
+/// Returns the reason and the message for the condition `Degraded`, if the cluster has been in
+/// `wait` for too long. `wait.for` names what the cluster waits for, usually a pod.
 fn overdue_wait(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
@@ -1043,14 +1061,14 @@ fn overdue_wait(
 ) -> Option<(&'static str, String)> {
     let waited_seconds = elapsed_seconds(wait, now);
 
-    // The deadline is shorter if a Kubernetes event explains why the pod is not created, or why the
-    // existing pod does not start.
-    let has_event = observed.events.contains_key(&wait.r#for);
-    let (reason, deadline_seconds) = match observed.pod(&wait.r#for) {
+    // A shorter deadline than `LONG_WAIT_SECONDS` applies if a Kubernetes event explains the wait.
+    // The event says why the pod is not created, or why the existing pod does not start.
+    let is_explained_by_event = observed.events.contains_key(&wait.r#for);
+    let (reason, short_deadline_seconds) = match observed.pod(&wait.r#for) {
         None => ("FailedCreate", REFUSED_WAIT_SECONDS),
         Some(_) => ("PodsFailing", NOT_STARTED_WAIT_SECONDS),
     };
-    if has_event && waited_seconds >= deadline_seconds {
+    if is_explained_by_event && waited_seconds >= short_deadline_seconds {
         return Some((reason, with_remedy(wait.message.clone())));
     }
 
@@ -1065,8 +1083,9 @@ fn overdue_wait(
     })
 }
 
-/// What the user can do about a pod whose wait has lasted too long, as a suffix for the wait's
-/// message. It is empty if that message says enough.
+/// Returns advice for the user when the cluster has waited too long for the pod `name`. The caller
+/// appends the advice to the message that describes the wait. The advice is empty if that message
+/// says enough.
 fn long_wait_remedy(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
@@ -1076,6 +1095,8 @@ fn long_wait_remedy(
     let Some(desired) = desired_pods.iter().find(|desired| desired.pod == name) else {
         return String::new();
     };
+
+    // If the pod does not exist, its StatefulSet has failed to create it.
     let Some(pod) = observed.pod(name) else {
         return format!(
             "; `kubectl describe statefulset {}` shows the reason",
@@ -1089,13 +1110,14 @@ fn long_wait_remedy(
         return String::new();
     }
 
-    let outcome = if plan.outdated.iter().any(|outdated| outdated.pod == name) {
+    // If the pod is waiting for a rolling restart, deleting the pod also unblocks that restart.
+    let rolling_restart_note = if plan.outdated.iter().any(|outdated| outdated.pod == name) {
         ", and the rolling restart continues"
     } else {
         ""
     };
     format!(
-        "; check whether a NetworkPolicy blocks the operator; if its process hangs, `kubectl delete pod {name}` restarts it{outcome}"
+        "; check whether a NetworkPolicy blocks the operator; if its process hangs, `kubectl delete pod {name}` restarts it{rolling_restart_note}"
     )
 }
 
@@ -1160,7 +1182,7 @@ fn group_status(
     }
 }
 
-/// The row of `status.brokers` for one broker pod, which may not exist yet.
+/// Builds the row of `status.brokers` for the broker pod `desired`. The pod may not exist yet.
 fn broker_status(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
@@ -1172,9 +1194,10 @@ fn broker_status(
     let replica = group.and_then(|group| group.broker(desired.ordinal));
     let is_replicated = group.is_some_and(|group| group.brokers.len() > 1);
     let pod = observed.pod(&desired.pod);
-    let report = pod.and_then(|pod| pod.server.as_ref());
+    let server_report = pod.and_then(|pod| pod.server.as_ref());
 
-    // A broker with a fixed role has a known id, even if it has not reported one.
+    // If the spec gives the broker a fixed role, its broker id is known even before the broker
+    // reports it.
     let configured_id = configured_role(&plan.cluster, desired.group, desired.ordinal)
         .map(|_| plan.cluster.broker.fixed_id(desired.group, desired.ordinal));
 
@@ -1182,7 +1205,9 @@ fn broker_status(
         name: plan.cluster.broker.name(desired.group),
         pod: desired.pod.clone(),
         role: replica.and_then(|replica| replica.role),
-        broker_id: report.and_then(|report| report.broker_id).or(configured_id),
+        broker_id: server_report
+            .and_then(|server_report| server_report.broker_id)
+            .or(configured_id),
         in_sync: if is_replicated {
             replica.and_then(|replica| replica.in_sync)
         } else {
@@ -1200,10 +1225,10 @@ fn broker_status(
             })
             .collect(),
         ready,
-        registered: report.is_some_and(|report| report.registered),
+        registered: server_report.is_some_and(|server_report| server_report.registered),
         up_to_date: pod.is_some() && !plan.outdated.iter().any(|o| o.pod == desired.pod),
-        version: report.and_then(|report| report.version.clone()),
-        config_hash: report.and_then(|report| report.config_hash.clone()),
+        version: server_report.and_then(|server_report| server_report.version.clone()),
+        config_hash: server_report.and_then(|server_report| server_report.config_hash.clone()),
         placement: placement(pod),
     }
 }

@@ -99,13 +99,14 @@ pub struct AffectedTopics {
 }
 
 impl LossPrediction {
-    /// The topics that this loss affects. `topics` has the topics of each group, by `brokerName`.
+    /// Returns the topics that the predicted loss affects. `topics` has the topics of each broker
+    /// group, by the group's `brokerName`.
     pub fn affected_topics(
         &self,
         topics: &BTreeMap<String, BTreeMap<String, TopicSummary>>,
     ) -> AffectedTopics {
         let mut affected = AffectedTopics::default();
-        let mut writable = BTreeSet::new();
+        let mut still_writable = BTreeSet::new();
 
         for group in &self.groups {
             for (name, topic) in topics.get(&group.name).into_iter().flatten() {
@@ -113,15 +114,17 @@ impl LossPrediction {
                     affected.unreadable.insert(name.clone());
                 }
 
-                // If this group is to accept the topic's messages but no longer does, note the
-                // topic as a candidate. The other groups decide below.
+                // A group without write queues for the topic accepted no sends before the loss either.
                 if topic.write_queues == 0 {
                     continue;
                 }
                 if group.takes_sends {
-                    writable.insert(name);
+                    still_writable.insert(name);
                     continue;
                 }
+
+                // The topic loses its write queues in this group. Record it provisionally, because the
+                // outcome also depends on the other groups.
                 affected.stopped.insert(name.clone());
                 if topic.ordered {
                     affected.partly_stopped.insert(name.clone());
@@ -129,12 +132,14 @@ impl LossPrediction {
             }
         }
 
-        // A candidate is stopped if no group accepts its messages. If another group does, only an
-        // ordered topic is affected: it is partly stopped.
-        affected.stopped.retain(|name| !writable.contains(name));
+        // A topic is stopped only if no group accepts its messages. An ordered topic is only partly
+        // stopped if some group still accepts its messages.
+        affected
+            .stopped
+            .retain(|name| !still_writable.contains(name));
         affected
             .partly_stopped
-            .retain(|name| writable.contains(name));
+            .retain(|name| still_writable.contains(name));
         affected
     }
 }
@@ -174,20 +179,23 @@ pub fn predict(
     }
 }
 
-/// What the group with the rows `brokers` can do after the loss. `has_controller` says whether a
-/// majority of the name servers, which host the controller, is left.
+/// Predicts what a broker group can still do after the failure domain `lost` has failed.
 ///
-/// Returns `None` if the rows name no broker pod.
+/// `brokers` has the status of each broker of the group. `has_controller` says whether a majority
+/// of the name servers, which host the controller, survives.
+///
+/// Returns `None` if `brokers` is empty, or if the name of its first pod is not that of a broker
+/// pod.
 fn predict_group(
     cluster: &ValidatedClusterSpec,
     brokers: &[BrokerStatus],
     lost: &FailureDomain,
     has_controller: bool,
 ) -> Option<BrokerGroupPrediction> {
-    let first = brokers.first()?;
-    let group = names::group_of(&first.pod)?;
+    let first_broker = brokers.first()?;
+    let group = names::group_of(&first_broker.pod)?;
 
-    // Brokers that are not ready now belong to neither list.
+    // A broker that is not ready now counts neither as lost nor as a survivor.
     let (lost_brokers, survivors): (Vec<_>, Vec<_>) = brokers
         .iter()
         .filter(|broker| broker.ready)
@@ -196,28 +204,28 @@ fn predict_group(
     let is_master = |broker: &&BrokerStatus| broker.role == Some(BrokerStatusRole::Master);
     let is_unfenced = |broker: &&BrokerStatus| !cluster.broker.fenced.contains(&broker.pod);
     let is_sync = cluster.mode == ClusterMode::MasterSlaveSync;
+
     // `guaranteed_copies` is the number of brokers that are sure to have an acknowledged message.
     let (takes_sends, is_readable, guaranteed_copies) = match cluster.failover.stage(group) {
         // A dledger group needs a majority of its members for both sends and reads.
         _ if cluster.mode == ClusterMode::DLedger => {
             let majority = brokers.len() / 2 + 1;
             let has_leader = survivors.len() >= majority;
-            (
-                has_leader && survivors.iter().any(is_unfenced),
-                has_leader,
-                majority,
-            )
+            let takes_sends = has_leader && survivors.iter().any(is_unfenced);
+            (takes_sends, has_leader, majority)
         }
         // With failover, the controller elects a survivor.
         FailoverStage::On(durability) => {
-            // Without the controller, no master is elected, and no lost slave leaves the in-sync
-            // set. So sends are acknowledged only if the group has lost no broker at all.
+            // Without the controller, no master is elected, and a lost slave is never removed from
+            // the in-sync set. Without the controller, sends are therefore acknowledged only if the
+            // group has lost no broker at all.
             let keeps_master = survivors.iter().any(is_master);
             let can_acknowledge = has_controller || (keeps_master && lost_brokers.is_empty());
             let needs_slave = is_sync && durability == DataDurability::Required;
-            let has_enough_brokers = survivors.len() > usize::from(needs_slave);
+            let min_brokers = if needs_slave { 2 } else { 1 };
+            let has_enough_brokers = survivors.len() >= min_brokers;
 
-            let accepts_sends =
+            let takes_sends =
                 can_acknowledge && has_enough_brokers && survivors.iter().any(is_unfenced);
             let has_master = keeps_master || (has_controller && !survivors.is_empty());
             let guaranteed_copies = if is_sync {
@@ -225,18 +233,17 @@ fn predict_group(
             } else {
                 1
             };
-            (accepts_sends, has_master, guaranteed_copies)
+            (takes_sends, has_master, guaranteed_copies)
         }
         // With fixed roles, sends need the master, but a slave may serve reads.
         FailoverStage::Off | FailoverStage::Leaving => {
             let guaranteed_copies = if is_sync { required_copies(cluster) } else { 1 };
             let master = survivors.iter().copied().find(is_master);
-            let reads_slaves = !is_set(cluster, "slaveReadEnable", "false");
-            (
-                master.as_ref().is_some_and(is_unfenced) && survivors.len() >= guaranteed_copies,
-                master.is_some() || (reads_slaves && !survivors.is_empty()),
-                guaranteed_copies,
-            )
+            let slaves_serve_reads = !is_set(cluster, "slaveReadEnable", "false");
+            let takes_sends =
+                master.as_ref().is_some_and(is_unfenced) && survivors.len() >= guaranteed_copies;
+            let is_readable = master.is_some() || (slaves_serve_reads && !survivors.is_empty());
+            (takes_sends, is_readable, guaranteed_copies)
         }
     };
 
@@ -251,7 +258,7 @@ fn predict_group(
     };
 
     Some(BrokerGroupPrediction {
-        name: first.name.clone(),
+        name: first_broker.name.clone(),
         takes_sends: takes_sends && !cluster.broker.closed.contains_key(&group),
         is_readable,
         at_risk,

@@ -173,7 +173,7 @@ impl MetadataCustomResource for RocketTopic {
         let spec = &self.spec;
 
         // Translate the spec's enums into the values that brokers use.
-        let permission = spec.permission.map(|permission| match permission {
+        let perm = spec.permission.map(|perm| match perm {
             TopicPermission::ReadWrite => PERM_READ | PERM_WRITE,
             TopicPermission::ReadOnly => PERM_READ,
             TopicPermission::WriteOnly => PERM_WRITE,
@@ -186,24 +186,26 @@ impl MetadataCustomResource for RocketTopic {
             MessageType::Mixed => "MIXED",
             MessageType::Lite => protocol::lite::MESSAGE_TYPE,
         });
-        let cleanup = spec.cleanup_policy.map(|policy| match policy {
+        let cleanup_policy = spec.cleanup_policy.map(|policy| match policy {
             CleanupPolicy::Delete => DELETE,
             CleanupPolicy::Compaction => COMPACTION,
         });
 
         let patch = MetadataPatch::Topic(TopicPatch {
             queues: spec.queues,
-            perm: permission,
+            perm,
             message_type,
             order_placement: spec.order_placement.map(|placement| match placement {
                 OrderPlacement::Cluster => PLACEMENT_CLUSTER,
                 OrderPlacement::Broker => PLACEMENT_BROKER,
             }),
-            cleanup_policy: cleanup,
+            cleanup_policy,
             lite_expiration_minutes: spec.lite_topic_expiration.map(expiration_minutes),
             quota: spec.quota.as_ref().map(Quota::from),
         });
 
+        // Combine the topic's patch with the fields that topics, consumer groups and users have in
+        // common.
         declaration(
             &self.metadata,
             &spec.cluster_ref,
@@ -324,24 +326,25 @@ impl MetadataCustomResource for RocketUser {
 /// The permissions that a user's spec grants, in the form in which brokers return them: one entry
 /// for each resource, sorted by resource.
 fn permissions(spec: &RocketUserSpec) -> Vec<PolicyEntryInfo> {
+    // Tools and the console read messages as the consumer group `TOOLS_GROUP`. A user who may
+    // consume any topic therefore gets access to that group.
     let tools_groups = if spec.consume.is_empty() {
         Vec::new()
     } else {
         vec![TOOLS_GROUP.to_owned()]
     };
 
-    // Expand the lists `publish`, `consume` and `consumerGroups`, and merge the actions on the same
-    // resource.
+    // Turn each name in the spec's lists `publish`, `consume` and `consumerGroups` into actions on
+    // a resource. All actions on the same resource go into one entry.
     let mut entries = BTreeMap::new();
     for (names, kind, action) in [
         (&spec.publish, "Topic", "Pub"),
         (&spec.consume, "Topic", "Sub"),
-        // Consumers ask where a queue begins and ends.
+        // Consumers need `Get` to ask where a queue begins and ends.
         (&spec.consume, "Topic", "Get"),
         (&spec.consumer_groups, "Group", "Sub"),
-        // For the group's progress, which the console shows.
+        // The console needs `Get` to show the progress of a consumer group.
         (&spec.consumer_groups, "Group", "Get"),
-        // Tools and the console read messages as this group.
         (&tools_groups, "Group", "Sub"),
     ] {
         for name in names {
@@ -358,7 +361,7 @@ fn permissions(spec: &RocketUserSpec) -> Vec<PolicyEntryInfo> {
         }
     }
 
-    // An explicit permission replaces whatever the lists above grant on the same resource.
+    // An item of `spec.permissions` replaces whatever the lists above grant on the same resource.
     for permission in &spec.permissions {
         let entry = PolicyEntryInfo {
             resource: permission.resource.clone(),
@@ -519,24 +522,29 @@ pub struct PlannedMetadataDeletion {
     pub all_groups_answered: bool,
 }
 
-/// Decides what the brokers have to create, change and delete, so that they match `declarations`.
+/// Decides which entries the brokers have to create, change and delete, so that they match
+/// `declarations`. Each declaration is a Kubernetes object that stands for one name in RocketMQ: a
+/// topic, a consumer group or a user.
 ///
-/// `noted` are the notes of the last plan: the names to delete once they have no object. The new
-/// plan has the notes to store in their place.
+/// A name that must be deleted from the brokers together with its object is *noted*, so that the
+/// name is still known once the object is gone. `noted` has the names that the previous plan has
+/// noted. The caller replaces them with the `notes` of the returned plan.
 pub fn plan(
     kind: MetadataResourceKind,
     declarations: &[DesiredMetadata],
     brokers: &[BrokerGroupMetadata],
     noted: &BTreeSet<String>,
 ) -> MetadataReconcilePlan {
+    // Several objects may declare the same name. Only one of them, the owner, counts.
     let mut owners = owners(declarations);
-    // Ignore a user that has never had an account and cannot get one now. As the owner of its name,
-    // it would keep the account of a deleted object alive, and deleting it would delete an account
-    // that belongs to somebody else.
+
+    // Ignore a user object that has never had an account and cannot get one now. If such an object
+    // owned its name, it would keep the account of a deleted object alive. And deleting the object
+    // would delete an account that belongs to somebody else.
     owners.retain(|_, owner| !owner.lacks_account());
 
-    // Create or update each name that has a readable object, and note the name if it is to be
-    // deleted with its object.
+    // Create or update the entry of each owner. Note its name if the entry is to be deleted with
+    // the object. Skip placeholders, which stand in for objects that cannot be read.
     let mut plan = MetadataReconcilePlan::default();
     for (name, owner) in owners.iter().filter(|(_, owner)| !owner.is_placeholder) {
         if owner.when_deleted == VolumeRetentionPolicy::Delete {
@@ -550,8 +558,9 @@ pub fn plan(
 
     // Delete each noted name that no longer has an object.
     for name in noted {
-        // An object that cannot be read still protects its name, and for a user all its accounts
-        // (`name@2` and so on). The loop above has skipped it, so carry its note over here.
+        // A placeholder still protects its name from deletion. The placeholder of a user also
+        // protects the user's numbered accounts (`name@2` and so on). The loop above has skipped
+        // placeholders, so renew their notes here.
         let (base_name, _) = accounts::split(name);
         let owner = owners.get(base_name);
         if let Some(owner) = owner.filter(|owner| owner.is_placeholder) {
@@ -578,47 +587,57 @@ pub fn plan(
     plan
 }
 
-/// The change that makes one broker group match an object. Returns `None` if no change is needed,
-/// or if none is possible now.
+/// Plans the change that makes the broker group `broker` match `declaration`, which is the
+/// Kubernetes object for a topic, a consumer group or a user. Returns `None` if no change is
+/// needed, or if no change is possible now.
 fn plan_change(
     kind: MetadataResourceKind,
-    owner: &DesiredMetadata,
+    declaration: &DesiredMetadata,
     broker: &BrokerGroupMetadata,
     all_brokers: &[BrokerGroupMetadata],
 ) -> Option<PlannedMetadataChange> {
-    let name = &owner.name;
-    let before = broker.table.as_ref().ok()?.get(name);
-    if owner.patch.conflicting_cleanup_policy(before).is_some() {
+    let name = &declaration.name;
+    let current_entry = broker.table.as_ref().ok()?.get(name);
+    if declaration
+        .patch
+        .conflicting_cleanup_policy(current_entry)
+        .is_some()
+    {
         return None;
     }
 
-    // The group lacks the entry, so check whether it may be created there now.
-    if before.is_none() {
-        // A group that is being removed gets nothing new, except for the ordered topics that
-        // belong on it, and for users, because consumers read from it until it is gone.
-        let is_too_late = broker.is_leaving
+    // If the broker group has no entry with this name yet, check whether the entry may be created
+    // now.
+    if current_entry.is_none() {
+        // A broker group that is being removed gets no new entries, with two exceptions. It gets
+        // the ordered topics that are placed on it. It also gets users, because consumers read from
+        // the group until it is gone.
+        let is_kept_off_leaving_group = broker.is_leaving
             && kind != MetadataResourceKind::User
             && !broker.placed_topics.contains(name);
-        let is_excluded = is_too_late || broker.excluded_topics.contains(name);
-        if is_excluded || awaits_all_groups(owner, all_brokers) || owner.lacks_password() {
+        let is_excluded = is_kept_off_leaving_group || broker.excluded_topics.contains(name);
+        if is_excluded
+            || awaits_all_groups(declaration, all_brokers)
+            || declaration.lacks_password()
+        {
             return None;
         }
     }
 
-    // Apply the object's fields to the current entry. A new ordered topic starts from the entry of
-    // another group instead.
+    // Apply the declared fields to the current entry. If the broker group lacks an ordered topic
+    // that another broker group has, start from the other group's entry instead.
     let queues_in_use = broker.queues_in_use.get(name).copied();
-    let base = before.or_else(|| template(all_brokers, name));
-    let after = owner.patch.apply(name, base, queues_in_use);
-    if before == Some(&after) {
+    let base_entry = current_entry.or_else(|| template(all_brokers, name));
+    let desired_entry = declaration.patch.apply(name, base_entry, queues_in_use);
+    if current_entry == Some(&desired_entry) {
         return None;
     }
 
     Some(PlannedMetadataChange {
         broker: broker.name.clone(),
         name: name.clone(),
-        before: before.cloned(),
-        after,
+        before: current_entry.cloned(),
+        after: desired_entry,
     })
 }
 
@@ -801,10 +820,12 @@ impl GroupFindings {
         findings
     }
 
-    /// Adds at most one finding about a group. A group that matches the object has none.
+    /// Compares the broker group `broker` with the declared topic, consumer group or user, and adds
+    /// at most one finding to `self`. A broker group that matches the declaration yields no
+    /// finding.
     ///
-    /// `is_creation_held` says that the object is an ordered topic that may not be created on any
-    /// group yet; see [`awaits_all_groups`].
+    /// `is_creation_held` says that `declaration` is an ordered topic that may not be created on
+    /// any broker group yet; see [`awaits_all_groups`].
     fn add_group(
         &mut self,
         kind: MetadataResourceKind,
@@ -816,9 +837,10 @@ impl GroupFindings {
         let name = &declaration.name;
         let group = &broker.name;
 
-        // First, the cases in which no change could be planned: the group did not answer, the topic
-        // must stay off it, the creation is held, or the cleanup policy conflicts.
-        let before = match &broker.table {
+        // First handle the cases in which no change could be planned: the broker group did not
+        // answer, the topic is excluded from the group, the creation is held, or the cleanup policy
+        // conflicts.
+        let current_entry = match &broker.table {
             Ok(table) => table.get(name),
             Err(why) => {
                 self.waits.push(why.clone());
@@ -829,12 +851,12 @@ impl GroupFindings {
             self.excluded_groups.push(group.clone());
             return;
         }
-        if is_creation_held && before.is_none() {
+        if is_creation_held && current_entry.is_none() {
             let sentence = format!("{group} gets an ordered topic only while all groups answer");
             self.waits.push(sentence);
             return;
         }
-        if let Some(policy) = declaration.patch.conflicting_cleanup_policy(before) {
+        if let Some(policy) = declaration.patch.conflicting_cleanup_policy(current_entry) {
             self.refusals.push(format!(
                 "spec.cleanupPolicy: {group} has the topic {name} with {policy}, and brokers cannot change it: remove the field, or delete the topic first"
             ));
@@ -854,11 +876,14 @@ impl GroupFindings {
             return;
         }
 
-        // The group has the object. But a topic that shrinks keeps its surplus read queues as long
-        // as they have messages.
+        // The broker group has the declared entry. One finding is still possible: if the number of
+        // a topic's queues was reduced, the topic keeps its surplus read queues as long as they
+        // have messages.
         let queues_in_use = broker.queues_in_use.get(name).copied();
-        let after = declaration.patch.apply(name, before, queues_in_use);
-        let read_queues = after.as_topic().map_or(0, |topic| topic.read_queue_nums);
+        let desired_entry = declaration.patch.apply(name, current_entry, queues_in_use);
+        let read_queues = desired_entry
+            .as_topic()
+            .map_or(0, |topic| topic.read_queue_nums);
         let desired_queues = declaration.patch.queues().unwrap_or(read_queues);
         if read_queues > desired_queues {
             self.surplus_queues.push(format!(
@@ -872,7 +897,9 @@ impl GroupFindings {
         self.total_groups - self.refusals.len() - self.waits.len() - self.excluded_groups.len()
     }
 
-    /// The condition `Ready`, and `Stalled` or `Reconciling` if it is false.
+    /// Turns the findings into status conditions. The result always has the condition `Ready`. If
+    /// `Ready` is false, the result also has `Stalled` (the change was refused) or `Reconciling`
+    /// (the change waits for brokers).
     fn conditions(
         self,
         kind: MetadataResourceKind,
@@ -904,19 +931,20 @@ impl GroupFindings {
             ];
         }
 
-        // The object is ready. Add what else the user should know.
+        // The declared topic, consumer group or user is ready. Extend the summary with details that
+        // are useful to know.
         let mut sentences = vec![summary];
         if let Some(secret) = &declaration.secret {
             sentences.push(format!("its password is in the Secret {secret}"));
         }
         sentences.extend(self.surplus_queues);
         if !self.excluded_groups.is_empty() {
-            let groups_stay = match &self.excluded_groups[..] {
+            let subject_and_verb = match &self.excluded_groups[..] {
                 [group] => format!("{group} stays"),
                 groups => format!("{} stay", list(groups)),
             };
             sentences.push(format!(
-                "{groups_stay} without it, because more queues would change the order of its messages: to add them anyway, list the topic in spec.broker.rebalanceTopics of the RocketCluster"
+                "{subject_and_verb} without it, because more queues would change the order of its messages: to add them anyway, list the topic in spec.broker.rebalanceTopics of the RocketCluster"
             ));
         }
 

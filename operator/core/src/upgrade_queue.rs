@@ -75,8 +75,9 @@ fn reason(cluster: &RocketCluster) -> Option<&str> {
     Some(&pending.reason)
 }
 
-/// Why the cluster's own policy or state does not let the update begin now: a manual policy, a
-/// cluster that is not settled, or closed maintenance windows. `None` means that it may begin.
+/// Returns the reason why the cluster's own policy or state keeps the update from beginning now, or
+/// `None` if the update may begin. The possible reasons are a manual policy, a cluster that is not
+/// settled, and maintenance windows that are all closed.
 ///
 /// `is_settled` says whether the cluster is ready and not being changed.
 pub fn policy_blocker(
@@ -105,12 +106,13 @@ pub fn policy_blocker(
         ));
     }
 
+    // Without maintenance windows, an update may begin at any time.
     let windows = &updates.maintenance_windows;
     if windows.is_empty() || windows.iter().any(|window| is_open(window, now)) {
         return None;
     }
 
-    let hint = windows
+    let next_window_hint = windows
         .iter()
         .filter_map(|window| next_start(window, now))
         .min()
@@ -119,7 +121,7 @@ pub fn policy_blocker(
         });
     Some(UpgradeBlocker::new(
         "OutsideMaintenanceWindow",
-        format!("no maintenance window is open{hint}"),
+        format!("no maintenance window is open{next_window_hint}"),
     ))
 }
 

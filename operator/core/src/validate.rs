@@ -363,13 +363,16 @@ pub fn validate(
     let spec = &cluster.spec;
     let mode = spec.mode;
 
+    // `name` is the name of the Kubernetes resource. `cluster_name` is the name of the cluster in
+    // RocketMQ.
     let name = cluster.metadata.name.clone().unwrap_or_default();
     check_name(&name, &mut problems);
 
     let cluster_name = spec.cluster_name.clone().unwrap_or_else(|| name.clone());
     check_rocketmq_name("spec.clusterName", &cluster_name, &mut problems);
 
-    // The servers, and how many of them there are.
+    // Check the numbers of name servers and brokers. With failover, the name servers also act as
+    // the controller, and their number defaults to the first of `CONTROLLER_COUNTS`.
     let name_server_count = match (spec.name_server.replicas, &spec.broker.failover) {
         (Some(replicas), _) => replicas,
         (None, Some(_)) => failover::CONTROLLER_COUNTS[0],
@@ -388,7 +391,7 @@ pub fn validate(
         scaled_groups,
     } = pools::check(cluster, &mut problems);
     let desired_groups = BTreeSet::from_iter(groups.keys().copied());
-    let replicas = check_replicas(spec, &mut problems);
+    let replicas_per_group = check_replicas(spec, &mut problems);
     migration::check(spec, &desired_groups, &mut problems);
     check_rocketmq_name(
         "spec.broker.namePrefix",
@@ -396,7 +399,7 @@ pub fn validate(
         &mut problems,
     );
 
-    // The configuration files.
+    // Check the settings for the servers' configuration files.
     let name_server_config = check_config(
         "spec.nameServer.config",
         &spec.name_server.config,
@@ -414,15 +417,15 @@ pub fn validate(
             problems.add(format!("spec.broker.config.{key}"), problem);
         }
     }
-    check_replication_keys(mode, replicas, &broker_config, &mut problems);
+    check_replication_keys(mode, replicas_per_group, &broker_config, &mut problems);
     memory::check(&spec.broker, &broker_config, &mut problems);
     let shutdown_drain_ms = take_shutdown_drain_ms(&mut broker_config, &mut problems);
 
-    // Pods, networking, and access.
+    // Check pods, networking, and access control.
     check_workloads(spec, &mut problems);
     check_windows(&spec.updates, &mut problems);
     let last_group = desired_groups.last().copied().unwrap_or(0);
-    let listeners = listeners::check(&name, spec, last_group, replicas, &mut problems);
+    let listeners = listeners::check(&name, spec, last_group, replicas_per_group, &mut problems);
     check_egress(spec, &mut problems);
     for (index, conflict) in tenants::conflicts(cluster) {
         problems.add(format!("spec.tenants[{index}]"), conflict);
@@ -445,9 +448,9 @@ pub fn validate(
         .trim_end_matches('/');
     let tag = image.tag.unwrap_or_else(|| defaults.tag.clone());
     let digests = image.digests.unwrap_or_default();
-    let image_reference = |name: &str, digest: Option<String>| match digest {
-        Some(digest) => format!("{repository}/{name}:{tag}@{digest}"),
-        None => format!("{repository}/{name}:{tag}"),
+    let image_reference = |image_name: &str, digest: Option<String>| match digest {
+        Some(digest) => format!("{repository}/{image_name}:{tag}@{digest}"),
+        None => format!("{repository}/{image_name}:{tag}"),
     };
 
     Ok(ValidatedClusterSpec {
@@ -477,7 +480,7 @@ pub fn validate(
             scaled_groups,
             pools,
             replaced_volumes: BTreeSet::new(),
-            replicas_per_group: replicas,
+            replicas_per_group,
             staged: BTreeMap::new(),
             closed: BTreeMap::new(),
             emptied: BTreeSet::new(),
@@ -545,7 +548,8 @@ fn validated_console(
     }
 }
 
-/// Checks the number of brokers in a group against the mode, and returns it.
+/// Checks that the number of brokers in a group fits the cluster's mode. Returns that number, which
+/// is the mode's default if the spec sets none.
 fn check_replicas(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) -> i32 {
     let mode = spec.mode;
     let replicas = spec
@@ -600,7 +604,8 @@ fn take_shutdown_drain_ms(
     DEFAULT_SHUTDOWN_DRAIN_MS
 }
 
-/// Checks the volumes, pods and containers of all components.
+/// Checks the storage sizes, disruption budgets and pod overrides of the name servers and brokers.
+/// Also checks the settings for backups, for a restore and for the console.
 fn check_workloads(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
     check_size(
         "spec.nameServer.storage",
@@ -671,8 +676,9 @@ fn check_fenced(name: &str, spec: &RocketClusterSpec, problems: &mut SpecFieldEr
     }
 }
 
-/// Checks that the replication keys fit the mode and the size of a group: the numbers of required
-/// copies, and the preferred leader.
+/// Checks that the replication keys in the broker's `config` fit the cluster's mode and the number
+/// of `replicas` in a group. These keys set the number of required copies, and the preferred
+/// leader.
 fn check_replication_keys(
     mode: ClusterMode,
     replicas: i32,
@@ -691,17 +697,20 @@ fn check_replication_keys(
         }
     }
 
-    if let Some(id) = config.get(PREFERRED_LEADER).filter(|id| !id.is_empty()) {
+    if let Some(leader_id) = config
+        .get(PREFERRED_LEADER)
+        .filter(|leader_id| !leader_id.is_empty())
+    {
         if mode != ClusterMode::DLedger {
             problems.add(
                 format!("spec.broker.config.{PREFERRED_LEADER}"),
                 format!("applies only to mode dledger, not to {mode}"),
             );
-        } else if !(0..replicas).any(|ordinal| names::member_id(ordinal) == *id) {
+        } else if !(0..replicas).any(|ordinal| names::member_id(ordinal) == *leader_id) {
             problems.add(
                 format!("spec.broker.config.{PREFERRED_LEADER}"),
                 format!(
-                    "there is no member \"{id}\": the members of a group are n0 to {}",
+                    "there is no member \"{leader_id}\": the members of a group are n0 to {}",
                     names::member_id(replicas - 1)
                 ),
             );
@@ -1039,8 +1048,9 @@ fn check_security(
     }
 }
 
-/// Rejects the keys, the Secret name and the volume names that the operator uses for TLS.
-fn check_tls(name: &str, spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
+/// Rejects the configuration keys, the Secret name and the volume names that the operator reserves
+/// for TLS. `resource_name` is the name of the RocketCluster.
+fn check_tls(resource_name: &str, spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
     for (path, config) in [
         ("spec.broker.config", &spec.broker.config),
         ("spec.nameServer.config", &spec.name_server.config),
@@ -1052,19 +1062,19 @@ fn check_tls(name: &str, spec: &RocketClusterSpec, problems: &mut SpecFieldError
         .security
         .as_ref()
         .and_then(|security| security.tls.as_ref());
-    if let Some(secret) = tls_spec.and_then(|tls| Some(&tls.secret_ref.as_ref()?.name))
-        && *secret == names::tls_secret(name)
+    if let Some(secret_name) = tls_spec.and_then(|tls| Some(&tls.secret_ref.as_ref()?.name))
+        && *secret_name == names::tls_secret(resource_name)
     {
         let sentence =
-            format!("{secret} belongs to the operator; choose another name for your Secret");
+            format!("{secret_name} belongs to the operator; choose another name for your Secret");
         problems.add("spec.security.tls.secretRef", sentence);
     }
 
-    let console = spec.console.as_ref().map(|console| &console.pod);
+    let console_pod = spec.console.as_ref().map(|console_pod| &console_pod.pod);
     for (path, pod) in [
         ("spec.broker.pod", Some(&spec.broker.pod)),
         ("spec.nameServer.pod", Some(&spec.name_server.pod)),
-        ("spec.console.pod", console),
+        ("spec.console.pod", console_pod),
     ] {
         let mut volumes = pod.into_iter().flat_map(|pod| &pod.volumes);
         if let Some(volume) = volumes.find(|volume| TLS_VOLUMES.contains(&volume.name.as_str())) {
@@ -1144,21 +1154,22 @@ fn check_console_proxy(proxy: &AuthProxySpec, problems: &mut SpecFieldErrors) {
     }
 }
 
-/// Checks the host, the path, the object names and the annotations of the console's Ingress.
+/// Checks the console's Ingress: its host, its path, the names of its IngressClass and TLS Secret,
+/// and its annotations.
 fn check_console_ingress(ingress: &ConsoleIngressSpec, problems: &mut SpecFieldErrors) {
     let mut reject = |field: &str, sentence: &str| {
         problems.add(format!("spec.console.ingress.{field}"), sentence);
     };
 
     if let Some(host) = &ingress.host {
-        let name = host.strip_prefix("*.").unwrap_or(host);
-        if !is_dns_name(name) {
+        let domain = host.strip_prefix("*.").unwrap_or(host);
+        if !is_dns_name(domain) {
             reject(
                 "host",
                 "must be a DNS name such as mq.example.org, in lower-case letters and without a port",
             );
         }
-        let is_ip = name.chars().all(|c| c.is_ascii_digit() || c == '.');
+        let is_ip = domain.chars().all(|c| c.is_ascii_digit() || c == '.');
         if is_ip {
             reject("host", "must be a DNS name, not an IP address");
         }
@@ -1172,12 +1183,15 @@ fn check_console_ingress(ingress: &ConsoleIngressSpec, problems: &mut SpecFieldE
         reject("path", "must be a plain path such as /console");
     }
 
-    let secret = ingress.tls_secret_ref.as_ref().map(|secret| &*secret.name);
+    let secret_name = ingress
+        .tls_secret_ref
+        .as_ref()
+        .map(|secret_name| &*secret_name.name);
     for (field, name) in [
         ("className", ingress.class_name.as_deref()),
-        ("tlsSecretRef.name", secret),
+        ("tlsSecretRef.name", secret_name),
     ] {
-        if !name.is_none_or(is_dns_name) {
+        if name.is_some_and(|name| !is_dns_name(name)) {
             reject(
                 field,
                 "must be the name of an object: lower-case letters, digits, '-' and '.'",
@@ -1248,8 +1262,8 @@ fn check_env(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
     }
 }
 
-/// Checks the pod overrides of a component for contradictions, and for names that the operator
-/// uses.
+/// Checks the pod overrides of a component for contradictions, and for names that are reserved for
+/// the operator. `path` is the path of the overrides in the spec.
 fn check_pod(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
     if pod.affinity.is_some() && pod.anti_affinity != AntiAffinity::default() {
         problems.add(path, "affinity replaces antiAffinity: set only one of them");
@@ -1261,7 +1275,8 @@ fn check_pod(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
         );
     }
 
-    // Container names must be unique, and differ from those of the operator's containers.
+    // The user's containers must have unique names, which also differ from the names of the
+    // operator's containers.
     let mut taken_names = vec!["broker", "namesrv", "console"];
     for (field, container) in additional_containers(pod) {
         if taken_names.contains(&container.name.as_str()) {
@@ -1291,8 +1306,9 @@ fn check_pod(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
     check_pod_volumes(path, pod, problems);
 }
 
-/// Checks that the user's volumes and mounts leave the operator's names and directories alone, that
-/// each volume has exactly one source, and that each mount has a volume.
+/// Checks the volumes and mounts that the user adds to a pod. They must not use the operator's
+/// volume names or directories. Each volume must have exactly one source, and each mount must name
+/// an existing volume.
 fn check_pod_volumes(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
     for volume in &pod.volumes {
         if matches!(volume.name.as_str(), "data" | "config") {

@@ -40,7 +40,8 @@ pub struct BackupAgentRequest {
 /// A client for backup sidecars. Tests substitute their own implementation.
 #[async_trait]
 pub trait BackupAgentClient: Send + Sync + 'static {
-    /// Asks the sidecar at `ip:port` to make a backup. Repeating the request polls its progress.
+    /// Asks a sidecar to make a backup. `agent` is the sidecar's address, as `ip:port`. Repeating
+    /// the request polls the progress of the backup.
     async fn request_backup(
         &self,
         agent: &str,
@@ -52,7 +53,7 @@ pub trait BackupAgentClient: Send + Sync + 'static {
 #[derive(Debug, Default)]
 pub struct HttpBackupAgentClient;
 
-/// The sidecar's response (`rocketctl backup create --every`).
+/// The response of the backup sidecar, which runs `rocketctl backup create --every`.
 #[derive(Debug, Deserialize)]
 struct BackupAgentResponse {
     backup: Option<CompletedBackup>,
@@ -74,9 +75,9 @@ impl BackupAgentClient for HttpBackupAgentClient {
     ) -> Result<BackupProgress, BackupAgentError> {
         let keep_seconds_parameter = backup
             .keep_seconds
-            .map(|s| format!("&keepSeconds={s}"))
+            .map(|seconds| format!("&keepSeconds={seconds}"))
             .unwrap_or_default();
-        // Kubernetes names and UIDs need no escaping.
+        // The backup's name and id are a Kubernetes name and a UID, so they need no URL escaping.
         let path = format!(
             "/backups/{}?id={}{keep_seconds_parameter}",
             backup.name, backup.id

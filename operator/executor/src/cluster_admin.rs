@@ -91,14 +91,15 @@ pub trait ClusterAdmin: Send + Sync + 'static {
     /// authentication or TLS.
     fn with_client(&self, client: &RemotingClient) -> Arc<dyn ClusterAdmin>;
 
-    /// Returns the reports of all servers that responded, by pod name.
+    /// Queries the name servers and brokers in `request`. Returns the report of each server that
+    /// responded, by pod name.
     async fn inspect(
         &self,
         request: InspectServersRequest,
     ) -> BTreeMap<String, ObservedServerStatus>;
 
-    /// Returns the report of the Apache master from which a group takes over, or the reason why
-    /// there is none.
+    /// During a migration, returns the report of the Apache RocketMQ master that one of our broker
+    /// groups replaces. The error says why there is no report.
     async fn inspect_source(
         &self,
         target: &SourceToInspect,
@@ -108,19 +109,21 @@ pub trait ClusterAdmin: Send + Sync + 'static {
     /// master of its group. This costs one small request.
     async fn is_elected(&self, broker: &str, identity: &MemberIdentity) -> bool;
 
-    /// Sends a message to the master at `ip:port` of this group (`brokerName`), and reads it back.
+    /// Sends a test message to the master of the broker group `group`, and reads the message back.
+    /// `master` has the form `ip:port`.
     async fn check_send(&self, master: &str, group: &str) -> Result<(), AdminRequestError>;
 
-    /// Sets config keys in the running broker at `ip:port`, which applies either all of them or
-    /// none.
+    /// Sets config keys in the running broker at `ip:port`. The broker applies either all of the
+    /// `changes` or none.
     async fn configure(
         &self,
         broker: &str,
         changes: &BTreeMap<String, String>,
     ) -> Result<(), AdminRequestError>;
 
-    /// Copies topics and consumer groups from one broker to another, and commits initial offsets
-    /// there for the groups that read those topics. Both addresses have the form `ip:port`.
+    /// Copies topics and consumer groups from the broker `from` to the broker `to`. For the
+    /// consumer groups that read the copied topics, it also commits initial offsets on `to`. Both
+    /// addresses have the form `ip:port`.
     async fn copy_metadata(
         &self,
         from: &str,
@@ -128,7 +131,7 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         tables: &PlannedMetadataCopy,
     ) -> Result<(), AdminRequestError>;
 
-    /// Sets the queue lists of order topics in each of `name_servers`.
+    /// Stores the queue lists of ordered topics in each of the `name_servers`.
     async fn set_order_topics(
         &self,
         name_servers: &[String],
@@ -144,13 +147,14 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         addresses: &BTreeMap<String, Option<String>>,
     ) -> Result<(), AdminRequestError>;
 
-    /// Requests a change of the members of `group`, or of their roles.
+    /// Requests a change of the members of the broker group `group`, or of their roles.
     ///
-    /// `leader` is the `ip:port` of the group's dledger leader. For `Promote` and `Forget`, which
-    /// the controller decides, it is that of a name server.
+    /// `server_address` is the `ip:port` of the group's dledger leader. `Promote` and `Forget` are
+    /// decided by the failover controller, so for these two changes it is the address of a name
+    /// server.
     async fn change_members(
         &self,
-        leader: &str,
+        server_address: &str,
         group: &str,
         change: &PlannedMembershipChange,
     ) -> Result<(), AdminRequestError>;
@@ -226,7 +230,8 @@ impl ClusterAdmin for RemotingClusterAdmin {
             broker_tables.push(broker_table);
         }
 
-        // Then query the brokers. Servers that do not respond are left out of the result.
+        // Then query the brokers. The query of a server that does not respond yields `None`, so
+        // that server is left out of the result.
         let broker_queries: Vec<_> = request
             .brokers
             .iter()
@@ -344,38 +349,44 @@ impl ClusterAdmin for RemotingClusterAdmin {
 
     async fn change_members(
         &self,
-        leader: &str,
+        server_address: &str,
         group: &str,
         change: &PlannedMembershipChange,
     ) -> Result<(), AdminRequestError> {
         let result = match change {
             PlannedMembershipChange::Transfer { to } => {
-                // Without a target, the leader chooses the follower with the most complete log.
-                let to = Some(to.as_str()).filter(|to| !to.is_empty());
-                self.admin.dledger_transfer_leadership(leader, to).await
+                // An empty `to` lets the leader choose the follower with the most complete log.
+                let new_leader = Some(to.as_str()).filter(|to| !to.is_empty());
+                self.admin
+                    .dledger_transfer_leadership(server_address, new_leader)
+                    .await
             }
             PlannedMembershipChange::Add { id, address } => {
-                self.admin.dledger_add_member(leader, id, address).await
+                self.admin
+                    .dledger_add_member(server_address, id, address)
+                    .await
             }
             PlannedMembershipChange::Remove { id } => {
-                self.admin.dledger_remove_member(leader, id).await
+                self.admin.dledger_remove_member(server_address, id).await
             }
+            // `Promote` and `Forget` are decided by the failover controller. For these two changes,
+            // `server_address` is the address of a name server, through which the controller is reached.
             PlannedMembershipChange::Promote { id, .. } => {
-                // The controller decides this change and the next, so `leader` is a name server
-                // here.
                 let accept_loss = false;
-                let controller = self.admin_via(leader);
+                let controller = self.admin_via(server_address);
                 controller
                     .promote(group, Some(*id), accept_loss)
                     .await
                     .map(drop)
             }
             PlannedMembershipChange::Forget => {
-                let fields = CleanControllerBrokerDataRequestHeader {
+                let header = CleanControllerBrokerDataRequestHeader {
                     broker_name: group.to_owned(),
                     ..Default::default()
                 };
-                self.admin_via(leader).clean_broker_metadata(&fields).await
+                self.admin_via(server_address)
+                    .clean_broker_metadata(&header)
+                    .await
             }
         };
         Ok(result?)
@@ -491,7 +502,7 @@ impl RemotingClusterAdmin {
         AdminClient::new(self.admin.client().clone(), name_server).with_timeout(TIMEOUT)
     }
 
-    /// Reads the basic report of a broker. `tables` are the name servers' tables of registered
+    /// Reads the basic report of a broker. `registration_tables` are the name servers' tables of registered
     /// brokers.
     ///
     /// Returns `None` if the broker does not respond or does not report the start of its log, or if
@@ -499,7 +510,7 @@ impl RemotingClusterAdmin {
     async fn broker_status(
         &self,
         target: &BrokerToInspect,
-        tables: &[ClusterInfo],
+        registration_tables: &[ClusterInfo],
     ) -> Option<ObservedServerStatus> {
         let config = ok_or_log(self.admin.broker_config(&target.address).await)?;
         if !is_expected_broker(&config.values, target) {
@@ -518,10 +529,10 @@ impl RemotingClusterAdmin {
             None => None,
         };
 
-        // The broker is registered only if every name server lists it with the right id. With a
-        // fixed role, that is the id in its running config; the spec may already have another one
-        // for its next start. In a group with elections, the id changes with the role, so any id is
-        // right.
+        // The broker counts as registered only if every name server lists it with the expected
+        // broker id. A broker with a fixed role is expected to have the id in its running config.
+        // (The spec may already have another id for the broker's next start.) In a group with
+        // elections, the id changes with the role, so any id is accepted.
         let has_elections = has_failover || is_on(&config.values, "enableDLegerCommitLog");
         let fixed_id: Option<i64> = match config.values.get("brokerId") {
             Some(id) if !has_elections => id.parse().ok(),
@@ -531,7 +542,7 @@ impl RemotingClusterAdmin {
             Some(fixed_id) => *id == Some(fixed_id),
             None => id.is_some(),
         };
-        let registered_ids: Vec<Option<i64>> = tables
+        let registered_ids: Vec<Option<i64>> = registration_tables
             .iter()
             .map(|table| registered_broker_id(table, target))
             .collect();
@@ -542,7 +553,7 @@ impl RemotingClusterAdmin {
             config_hash: config.config_hash.filter(|hash| !hash.is_empty()),
             version: runtime.version_desc,
             registered: !registered_ids.is_empty() && registered_ids.iter().all(is_expected_id),
-            group_ips: tables
+            group_ips: registration_tables
                 .iter()
                 .filter_map(|table| table.broker_addr_table.get(&target.broker_name))
                 .flat_map(|group| group.broker_addrs.values())

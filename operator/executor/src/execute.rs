@@ -32,8 +32,8 @@ pub struct PlanExecutionReport {
     pub refusals: Vec<RejectedSpecChange>,
 }
 
-/// Sends the requests of a plan to the servers. A failure is recorded in the report, and does not
-/// stop the later steps.
+/// Sends the requests of a plan to the cluster's brokers and name servers. A failure is recorded in
+/// the returned report, and does not stop the later steps.
 ///
 /// The caller applies the plan's Kubernetes objects before this call, and restarts pods after it.
 pub async fn execute(
@@ -48,7 +48,7 @@ pub async fn execute(
     };
     let mut report = PlanExecutionReport::default();
 
-    // Change the members of a group, or hand its master role over.
+    // Change the members of a broker group, or hand the group's master role to another member.
     if let Some(step) = plan.member_step() {
         match executor.change_members(step).await {
             Ok(event) => report.events.push(event),
@@ -58,7 +58,8 @@ pub async fn execute(
         }
     }
 
-    // Prepare for added or removed groups, and publish the listeners' addresses.
+    // Prepare for added or removed broker groups, and publish the listeners' external addresses. A
+    // step without a problem yields `None`, which adds no wait to the report.
     let scaling_problem = executor.scale().await.err();
     let address_problem = executor.publish_external_addresses().await;
     report
@@ -68,7 +69,8 @@ pub async fn execute(
         .waiting
         .add(WaitReason::ExternalAddress, address_problem);
 
-    // Set config keys in our brokers and, during a migration, in the old Apache masters.
+    // Set config keys in this cluster's brokers. During a migration, also set keys in the source
+    // brokers, which are the Apache masters that this cluster takes over from.
     executor.configure(&mut report).await;
     executor.configure_sources(&mut report).await;
     report
@@ -123,11 +125,12 @@ impl ReconcilePlanExecutor<'_> {
         })
     }
 
-    /// Executes the steps that change the number of broker groups: copies metadata between brokers,
-    /// and then updates the queue lists of order topics in the name servers.
+    /// Executes the steps that prepare a change in the number of broker groups. It first copies
+    /// topics and consumer groups between brokers. Then it updates the queue lists of ordered
+    /// topics in the name servers.
     ///
-    /// Pods without an IP are skipped. The first failure ends the steps, and is returned as a
-    /// status message.
+    /// Pods without an IP address are skipped. The first failure skips all remaining steps, and is
+    /// returned as a message for the cluster's status.
     async fn scale(&self) -> Result<(), String> {
         let scaling = &self.plan.scaling;
         let namespace = &self.plan.cluster.namespace;
@@ -135,11 +138,11 @@ impl ReconcilePlanExecutor<'_> {
         for copy in &scaling.copies {
             let from = &copy.from;
             let to = &copy.to;
-            let Some((source, target)) = self.address(from).zip(self.address(to)) else {
+            let Some((from_address, to_address)) = self.address(from).zip(self.address(to)) else {
                 continue;
             };
             self.admin
-                .copy_metadata(&source, &target, copy)
+                .copy_metadata(&from_address, &to_address, copy)
                 .await
                 .map_err(|e| format!("{to} does not have the topics of {from} yet: {e}"))?;
 

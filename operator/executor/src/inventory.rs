@@ -21,8 +21,9 @@ pub(super) struct MetadataInventoryCache(
 type MetadataVersions = (DataVersion, DataVersion);
 
 impl MetadataInventoryCache {
-    /// Returns the current inventory of a broker, or `None` if the broker does not respond. Only
-    /// the tables that have changed since the last call are transferred.
+    /// Returns the current inventory of a broker, which lists its topics and consumer groups.
+    /// Returns `None` if the broker does not respond. The broker's topic table and group table are
+    /// each transferred only if they have changed since the last call.
     pub(super) async fn fetch(
         &self,
         admin: &AdminClient,
@@ -46,9 +47,9 @@ impl MetadataInventoryCache {
         };
 
         // Replace the parts of the inventory whose tables have changed.
-        let mut versions = cached_versions.unwrap_or_default();
+        let (mut new_topics_version, mut new_groups_version) = cached_versions.unwrap_or_default();
         if let Some(table) = changed_topics {
-            versions.0 = table.data_version;
+            new_topics_version = table.data_version;
             inventory.topics = table
                 .topic_config_table
                 .into_iter()
@@ -56,10 +57,11 @@ impl MetadataInventoryCache {
                 .collect();
         }
         if let Some(table) = changed_groups {
-            versions.1 = table.data_version;
+            new_groups_version = table.data_version;
             inventory.consumer_groups = table.subscription_group_table.into_keys().collect();
         }
 
+        let versions = (new_topics_version, new_groups_version);
         let inventory = Arc::new(inventory);
         let mut entries = self.0.lock().ok()?;
         if entries.len() >= MAX_CACHE_ENTRIES {

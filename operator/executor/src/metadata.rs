@@ -55,7 +55,8 @@ pub trait MetadataAdmin: Send + Sync + 'static {
         names: &BTreeSet<String>,
     ) -> Result<BrokerMetadataTable, AdminRequestError>;
 
-    /// Returns the number of the topic's queues up to and including the last one that has messages.
+    /// Returns how many queues the topic must keep so that no message is lost: all queues up to and
+    /// including the last one that has messages.
     async fn queues_in_use(&self, broker: &str, topic: &str) -> Result<i32, AdminRequestError>;
 
     /// Applies changes of one kind. For topics and consumer groups, the broker applies all or none.
@@ -73,8 +74,9 @@ pub trait MetadataAdmin: Send + Sync + 'static {
         name: &str,
     ) -> Result<(), AdminRequestError>;
 
-    /// Deletes the routes of a topic or consumer group that all brokers of `cluster` have deleted.
-    /// `name_servers` is a list such as `host:port;host2:port`.
+    /// Deletes from the name servers the routes of a topic or consumer group. Call this after all
+    /// brokers of `cluster` have deleted it. `name_servers` is a list such as
+    /// `host:port;host2:port`.
     async fn delete_routes(
         &self,
         name_servers: &str,
@@ -88,10 +90,11 @@ pub trait MetadataAdmin: Send + Sync + 'static {
 #[derive(Debug, PartialEq, Eq)]
 pub struct MetadataTableVersions(Vec<DataVersion>);
 
-/// Asks all available masters for the version of their table of this kind. Returns `None` if any of
-/// them fails or reports no version.
+/// Asks all available masters for the version of their table of `kind`. Returns `None` if any of
+/// these masters fails or reports no version.
 ///
-/// `masters` has, for each broker group, the address of its master or the reason why it has none.
+/// `masters` maps each broker group to the address of its master, or to the reason why the group
+/// has no master.
 pub async fn versions(
     admin: &dyn MetadataAdmin,
     kind: MetadataResourceKind,
@@ -105,10 +108,11 @@ pub async fn versions(
     table_versions.map(MetadataTableVersions)
 }
 
-/// Reads the rows with `names` from the broker group `group`. For each topic in `declared` that is
-/// to lose queues, also reads how many of its queues still have messages.
+/// Reads the metadata rows with `names` from the master of the broker group `group`. If a topic in
+/// `declared` asks for fewer queues than the master has, also reads how many of its queues are
+/// still in use.
 ///
-/// `master` is the address of the group's master, or the reason why it has none.
+/// `master` is the address of the master, or the reason why the group has no master.
 pub async fn read_group(
     admin: &dyn MetadataAdmin,
     kind: MetadataResourceKind,
@@ -128,8 +132,8 @@ pub async fn read_group(
     let mut queues_in_use = BTreeMap::new();
     if let (MetadataResourceKind::Topic, Ok(address), Ok(table)) = (kind, master, &table) {
         for topic in topics::shrinking(declared, table) {
-            // If the request fails, the topic gets no entry, and the plan then removes none of its
-            // queues.
+            // If the request fails, the topic gets no entry in `queues_in_use`. The planner then
+            // keeps all queues of that topic.
             if let Ok(queues) = admin.queues_in_use(address, &topic).await {
                 queues_in_use.insert(topic, queues);
             }
@@ -142,7 +146,7 @@ pub async fn read_group(
     }
 }
 
-/// Applies the changes of one broker in batches, and returns the changes that failed.
+/// Applies `changes` to one broker in batches, and returns the changes that failed.
 ///
 /// If the broker refuses a batch, the batch is bisected until the offending change is found. Any
 /// other failure, such as a lost connection, is fatal: the remaining batches fail without being
@@ -157,7 +161,7 @@ async fn apply_to_broker(
     let mut failures = MetadataChangeFailures::new();
     let mut fatal_failure: Option<MetadataChangeFailure> = None;
 
-    // Users cannot be written atomically in one request, so each is a batch of its own.
+    // The broker cannot write several users atomically, so each user is a batch of its own.
     let batch_size = match kind {
         MetadataResourceKind::User => 1,
         MetadataResourceKind::Topic | MetadataResourceKind::ConsumerGroup => BATCH_SIZE,
@@ -185,12 +189,13 @@ async fn apply_to_broker(
                 }
             }
             Err(failure) if failure.refused && batch.len() > 1 => {
-                // Retry both halves, the first one first.
+                // Retry both halves. The first half goes on top of the stack.
                 let (first, second) = batch.split_at(batch.len() / 2);
                 batches.extend([second, first]);
             }
             Err(failure) => {
-                // Either the one offending change has been found, or the failure is fatal.
+                // A refused batch has only one change here, which is the offending one. Any other
+                // failure is fatal.
                 for change in batch {
                     failures.insert(
                         (change.broker.clone(), change.name.clone()),
@@ -314,8 +319,8 @@ impl RemotingMetadataAdmin {
         for change in changes {
             let before = change.before.as_ref();
 
-            // Brokers expect attributes as a patch (`+key`, `-key`) against the ones that they
-            // have.
+            // A broker expects attributes as a patch (`+key`, `-key`) against its current
+            // attributes.
             let no_attributes = BTreeMap::new();
             let old_attributes = before.and_then(BrokerMetadataEntry::attributes);
             let patch_attributes =
@@ -359,6 +364,7 @@ impl MetadataAdmin for RemotingMetadataAdmin {
         })
     }
 
+    /// Reads the version from the first page of the broker's table. The user table has no version.
     async fn version(
         &self,
         broker: &str,
@@ -395,6 +401,7 @@ impl MetadataAdmin for RemotingMetadataAdmin {
             .data_version)
     }
 
+    /// Reads the rows with `names` from the broker's table of `kind`, omitting unknown names.
     async fn table(
         &self,
         broker: &str,

@@ -24,28 +24,29 @@ pub struct SourceToInspect {
     pub successor: Option<String>,
 }
 
-/// Finds the old Apache master of a group, and returns its report. `admin` must use the old name
-/// servers. The error is a sentence for the cluster's status.
+/// Finds the Apache RocketMQ master that the broker group `target` replaces (the old master), and
+/// returns its report. `admin` must use the name servers of the old cluster. The error is a
+/// sentence for the status of the RocketCluster.
 pub(crate) async fn inspect(
     admin: &AdminClient,
     target: &SourceToInspect,
 ) -> Result<ObservedSourceBroker, String> {
-    let name = &target.broker_name;
-    let cluster = &target.cluster_name;
-    let table = admin
+    let broker_name = &target.broker_name;
+    let cluster_name = &target.cluster_name;
+    let cluster_info = admin
         .cluster_info()
         .await
         .map_err(|e| format!("the old name servers do not answer the operator: {e}"))?;
 
-    // The old master is registered with the master's id until it hands over, and with `RETIRED_ID`
-    // afterwards.
-    let group = table.broker_addr_table.get(name);
+    // The old master is registered with `MASTER_ID` until it hands the group over to one of our
+    // brokers, and with `RETIRED_ID` afterwards.
+    let group = cluster_info.broker_addr_table.get(broker_name);
     let candidates = [MASTER_ID, RETIRED_ID].map(|id| group?.broker_addrs.get(&id));
 
     for address in candidates.into_iter().flatten() {
         let describe_failure =
             |e| format!("the old master {address} does not answer the operator: {e}");
-        let mut keys = admin
+        let mut config = admin
             .broker_config(address)
             .await
             .map_err(describe_failure)?
@@ -55,21 +56,24 @@ pub(crate) async fn inspect(
             .await
             .map_err(describe_failure)?;
 
-        // Only our brokers report this version. After the handover, one of them has the master's
-        // id, so try the other candidate.
+        // Skip a candidate that is one of our own brokers: only those report
+        // `rocket_cluster_version`. This happens after the handover, when our broker has
+        // `MASTER_ID`.
         if runtime.rocket_cluster_version.is_some() {
             continue;
         }
-        if let Some(other_cluster) = keys
+        if let Some(other_cluster) = config
             .get("brokerClusterName")
-            .filter(|other_cluster| *other_cluster != cluster)
+            .filter(|other_cluster| *other_cluster != cluster_name)
         {
             return Err(format!(
                 "{address} belongs to the cluster {other_cluster}: create this RocketCluster again with that spec.clusterName"
             ));
         }
 
-        keys.retain(|key, _| SOURCE_KEYS.contains(&key.as_str()));
+        // Of the config, the report keeps only the keys that the operator changes during a
+        // takeover.
+        config.retain(|key, _| SOURCE_KEYS.contains(&key.as_str()));
         let (start, end) = runtime
             .commit_log_min_offset
             .zip(runtime.commit_log_max_offset)
@@ -79,12 +83,13 @@ pub(crate) async fn inspect(
             start: start.max(0),
             end,
             address: address.clone(),
-            keys,
+            keys: config,
             metadata: None,
         };
 
-        // Between closing the old master and retiring it, check that the successor has copied all
-        // of its topics and consumer offsets.
+        // In a takeover, the old master is first closed (it refuses messages), and then retired (it
+        // gives up `MASTER_ID`). Between these two steps, check that the broker that succeeds it
+        // has copied all topics and consumer offsets.
         if let Some(successor) = &target.successor
             && source.is_closed()
             && !source.is_retired()
@@ -99,7 +104,7 @@ pub(crate) async fn inspect(
     }
 
     Err(format!(
-        "the old name servers list no running Apache RocketMQ master for {name}: start it, or check spec.broker.names"
+        "the old name servers list no running Apache RocketMQ master for {broker_name}: start it, or check spec.broker.names"
     ))
 }
 
@@ -116,23 +121,26 @@ async fn read_offsets(
     json::from_slice(&response.body).map_err(|e| e.to_string())
 }
 
-/// Describes a topic or consumer offset that the source has now, and that the successor still lacks
-/// after [`COMPARISONS`] attempts. Returns `None` if the successor has everything, and an error if
-/// a request fails.
+/// Checks that the broker `successor` has copied all topics and consumer offsets that the old
+/// master `source` has now. The check is tried up to [`COMPARISONS`] times.
+///
+/// Returns `None` if the successor has everything. Otherwise returns a description of one missing
+/// topic or offset. Fails if a request fails.
 async fn missing_metadata(
     admin: &AdminClient,
     source: &str,
     successor: &str,
 ) -> Result<Option<String>, String> {
+    let known_version = None;
     let source_topics = admin
-        .user_topics(source, None)
+        .user_topics(source, known_version)
         .await
         .map_err(|e| e.to_string())?
         .unwrap_or_default()
         .topic_config_table;
     let mut source_offsets = read_offsets(admin, source).await?.offset_table;
-    // The keys have the form `topic@group`. Apache's broker keeps the offsets of deleted topics,
-    // which the successor does not need, so ignore those.
+    // The keys have the form `topic@group`. Apache's broker keeps the offsets of deleted topics.
+    // Ignore those offsets, because the successor does not need them.
     source_offsets.retain(|key, _| {
         key.split_once('@')
             .is_some_and(|(topic, _)| source_topics.contains_key(topic))
@@ -151,7 +159,9 @@ async fn missing_metadata(
             .keys()
             .find(|name| !copied_topics.topic_config_table.contains_key(*name));
 
-        // A queue without a copied offset lags too, because `None` is less than any `Some`.
+        // Find a `topic@group` for which the successor's offset in some queue lags behind the
+        // source's offset. A missing offset also counts as lagging, because `None` is less than any
+        // `Some`.
         let lagging_offsets = source_offsets.iter().find(|(key, queues)| {
             let copied_offset = |queue| copied_offsets.get(*key)?.get(queue);
             queues

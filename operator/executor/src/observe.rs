@@ -21,15 +21,17 @@ use crate::cluster_admin::{
 };
 use crate::migration::SourceToInspect;
 
-/// Asks all running servers for their reports, and stores them in `observed`. This includes the old
-/// masters of a migration, and the test messages that a rolling restart requires.
+/// Asks all running servers for their reports, and stores the reports in `observed`.
+///
+/// During a migration, this also inspects the masters of the Apache cluster that is being replaced.
+/// During a rolling restart, it also sends test messages through the masters.
 pub async fn observe(
     servers: &dyn ClusterAdmin,
     cluster: &ValidatedClusterSpec,
     observed: &mut ObservedCluster,
 ) {
-    // The plan may postpone stopping servers that the spec removes or hibernates. Do the same in a
-    // copy of the spec, so that those servers are still queried.
+    // If the spec removes or hibernates servers, the plan may keep them running for now. Postpone
+    // these stops in a copy of the spec too, so that those servers are still queried.
     let mut cluster = cluster.clone();
     postpone_stops(&mut cluster, observed);
 
@@ -44,12 +46,12 @@ pub async fn observe(
     };
 
     let mut full_cluster = with_existing_brokers(&cluster, observed);
-    // Restore each group's migration stage. An error can be ignored here, because the plan reports
-    // it.
+    // Restore each group's migration stage. `recall` may refuse the spec, but the plan reports that
+    // refusal, so it is ignored here.
     let _ = migration::recall(&mut full_cluster, observed);
 
-    // Read the old masters of a migration before our brokers. In the other order, an old master's
-    // log could grow between the two reads, and a broker that has caught up would seem to lag.
+    // Inspect the Apache masters before this cluster's brokers. In the opposite order, an Apache
+    // master's log could grow in between, and a broker that has caught up would seem to lag.
     observe_sources(servers, &full_cluster, observed).await;
 
     add_targets(&mut request, &cluster, &full_cluster, observed);
@@ -61,8 +63,8 @@ pub async fn observe(
     check_sends(servers, &cluster, observed).await;
 }
 
-/// Adds every running name server and broker to `request`. `full_cluster` is `cluster` extended by
-/// [`with_existing_brokers`].
+/// Adds every running name server and broker to `request`. `full_cluster` is the result of
+/// [`with_existing_brokers`]: it also has the servers that the spec no longer contains.
 fn add_targets(
     request: &mut InspectServersRequest,
     cluster: &ValidatedClusterSpec,
@@ -71,75 +73,79 @@ fn add_targets(
 ) {
     let replication_query = match cluster.mode {
         ClusterMode::DLedger => ReplicationQuery::Members,
-        // A single master may still have slaves that are being removed.
+        // Ask for slaves even in a mode without slaves, because a master may still have slaves that
+        // are being removed.
         _ => ReplicationQuery::Slaves,
     };
 
-    for desired in desired_pods(full_cluster) {
+    for desired_pod in desired_pods(full_cluster) {
         // Only a pod that has an IP and is not terminating can be queried.
-        let pod = observed.pod(&desired.pod).filter(|pod| !pod.terminating);
+        let pod = observed
+            .pod(&desired_pod.pod)
+            .filter(|pod| !pod.terminating);
         let Some(ip) = pod.and_then(|pod| pod.ip.as_deref()) else {
             continue;
         };
         let port = pod.and_then(|pod| pod.port);
 
-        match desired.component {
+        match desired_pod.component {
             ClusterComponent::Console => {}
             ClusterComponent::NameServer => {
                 request.name_servers.push(NameServerToInspect {
                     address: host_port(ip, port.unwrap_or(NAME_SERVER_PORT)),
-                    pod: desired.pod,
+                    pod: desired_pod.pod,
                 });
             }
             ClusterComponent::Broker => request.brokers.push(BrokerToInspect {
                 address: host_port(ip, port.unwrap_or(BROKER_PORT)),
-                broker_name: cluster.broker.name(desired.group),
+                broker_name: cluster.broker.name(desired_pod.group),
                 replication_query,
-                advertised_host: names::service_host(&desired.pod, &cluster.namespace),
+                advertised_host: names::service_host(&desired_pod.pod, &cluster.namespace),
                 registered_address: observed
                     .broker_ips
-                    .get(&desired.pod)
-                    .map(|ip| host_port(ip, port.unwrap_or(BROKER_PORT))),
+                    .get(&desired_pod.pod)
+                    .map(|service_ip| host_port(service_ip, port.unwrap_or(BROKER_PORT))),
+                // The backup agent is a sidecar, which exists only if backups are configured.
                 agent: cluster
                     .broker
                     .backup
-                    .as_ref()
-                    .map(|_| host_port(ip, BACKUP_PORT)),
-                pod: desired.pod,
+                    .is_some()
+                    .then(|| host_port(ip, BACKUP_PORT)),
+                pod: desired_pod.pod,
             }),
         }
     }
 }
 
-/// Sends a test message through each master for which the plan requires it, and adds the outcome to
-/// that master's report.
+/// During a rolling restart, the plan needs to know whether certain masters accept messages. Sends
+/// a test message through each of these masters, and adds the outcome to that master's report.
 async fn check_sends(
     servers: &dyn ClusterAdmin,
     cluster: &ValidatedClusterSpec,
     observed: &mut ObservedCluster,
 ) {
     // Only a broker that reports being the master can accept the test message.
-    let candidates = required_send_checks(cluster, observed).into_iter();
-    let checks = Vec::from_iter(candidates.filter_map(|(group, pod)| {
+    let brokers_to_check = required_send_checks(cluster, observed).into_iter();
+    let checks = Vec::from_iter(brokers_to_check.filter_map(|(group, pod)| {
         if !is_master(&pod.server.as_ref()?.replication) {
             return None;
         }
         let address = host_port(pod.ip.as_ref()?, pod.port.unwrap_or(BROKER_PORT));
-        let pod = pod.name.clone();
-        let group = cluster.broker.name(group);
+        let pod_name = pod.name.clone();
+        let broker_name = cluster.broker.name(group);
         Some(async move {
-            let result = servers.check_send(&address, &group).await;
-            (pod, result.map_err(|error| error.to_string()))
+            let result = servers.check_send(&address, &broker_name).await;
+            (pod_name, result.map_err(|error| error.to_string()))
         })
     }));
 
-    let mut results: BTreeMap<_, _> = stream::iter(checks)
+    let mut results_by_pod: BTreeMap<_, _> = stream::iter(checks)
         .buffer_unordered(IN_FLIGHT)
         .collect()
         .await;
     for pod in &mut observed.pods {
         if let Some(server) = &mut pod.server {
-            server.send_check = results.remove(&pod.name);
+            server.send_check = results_by_pod.remove(&pod.name);
         }
     }
 }
@@ -173,15 +179,15 @@ async fn observe_sources(
     observed.sources = groups.into_iter().zip(reports).collect();
 }
 
-/// Returns `cluster` extended by all groups, brokers and controller members that still exist
-/// although the spec no longer contains them. The plan may still need them.
+/// Returns a copy of `cluster` with all groups, brokers and controller members that still exist
+/// although the spec no longer contains them. The plan may still need the reports of these servers.
 pub fn with_existing_brokers(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> ValidatedClusterSpec {
     let mut full_cluster = cluster.clone();
 
-    // Every member of the controller runs in a name server.
+    // Every member of the controller runs in a name server, so keep one name server per member.
     if let Some(controllers) = recorded_controllers(&cluster.name, observed) {
         full_cluster.name_server.replicas = full_cluster.name_server.replicas.max(controllers);
     }
@@ -194,7 +200,8 @@ pub fn with_existing_brokers(
         full_cluster.broker.add_group(group);
     }
 
-    // If a group has more pods than the spec asks for, `staged` overrides its size.
+    // A group may have more pods than the spec asks for. Record its actual size in `staged`, which
+    // overrides `replicas_per_group` for that group.
     for group in full_cluster.broker.group_numbers() {
         let highest_ordinal = (0..operator_core::api::MAX_REPLICAS_PER_GROUP)
             .filter(|ordinal| {
@@ -202,9 +209,9 @@ pub fn with_existing_brokers(
                 observed.pod(&pod).is_some()
             })
             .max();
-        let size = highest_ordinal.map_or(0, |ordinal| ordinal + 1);
-        if size > full_cluster.broker.replicas_per_group {
-            full_cluster.broker.staged.insert(group, size);
+        let actual_size = highest_ordinal.map_or(0, |ordinal| ordinal + 1);
+        if actual_size > full_cluster.broker.replicas_per_group {
+            full_cluster.broker.staged.insert(group, actual_size);
         }
     }
     full_cluster

@@ -13,8 +13,9 @@ use protocol::{RemotingCommand, json, request_code};
 /// Maximum number of offset commits that are in flight to a broker.
 const MAX_COMMITS_IN_FLIGHT: usize = 32;
 
-/// Adds to an inventory the consumer groups that read each of its topics, which are those with a
-/// committed offset. Broadcasting consumers commit no offsets, so they are left out.
+/// Fills in `inventory.readers`: for each topic of the inventory, the consumer groups that read the
+/// topic. A group counts as a reader if it has committed an offset on `broker`. Broadcasting
+/// consumers commit no offsets, so they are left out.
 pub(crate) async fn add_to(
     mut inventory: Arc<BrokerMetadataInventory>,
     admin: &AdminClient,
@@ -45,8 +46,9 @@ pub(crate) async fn add_to(
             }
         }
 
-        // The response names its last key if more pages follow. Stop also if that key has not
-        // advanced, because the loop would never end.
+        // If more pages follow, the response names the last key of this page. Stop if there is no
+        // such key. Also stop if the key has not advanced, because the loop would otherwise never
+        // end.
         match response.ext(OFFSETS_AFTER_FIELD) {
             Some(key) if *key > *last_key => last_key = key.to_owned(),
             _ => break,

@@ -32,9 +32,10 @@ use crate::error::{Error, KubeResultExt, is_conflict, is_invalid, is_not_found};
 
 /// Applies all objects except the console's Deployment and Ingress.
 ///
-/// Returns the names of the StatefulSets that changed, and the refusals of optional objects. An
-/// object is *optional* if the servers can run without it; the refusal of any other object is an
-/// error.
+/// Returns the names of the StatefulSets that changed, and the refusals of optional objects.
+///
+/// An object is *optional* if the servers can run without it. If Kubernetes refuses a required
+/// object, this function fails.
 pub(super) async fn apply(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -44,8 +45,8 @@ pub(super) async fn apply(
     let desired_policies = &objects.network_policies;
     let live_policies = &snapshot.network_policies;
     let policy_refusals = if snapshot.stateful_sets.is_empty() {
-        // A cluster without StatefulSets is new. Its NetworkPolicies are required, because its
-        // first pods must not start unprotected.
+        // A cluster without StatefulSets is new. For a new cluster, the NetworkPolicies are
+        // required, because the first pods must not start unprotected.
         apply_all(context, cluster, desired_policies, live_policies).await?;
         Vec::new()
     } else {
@@ -54,14 +55,19 @@ pub(super) async fn apply(
 
     // The Services of the console, the gRPC bootstrap and the listeners are optional.
     let optional_names =
-        [names::console, names::grpc_bootstrap].map(|name| name(&cluster.name_any()));
+        [names::console, names::grpc_bootstrap].map(|name_for| name_for(&cluster.name_any()));
     let is_optional = |service: &Service| {
         optional_names.contains(&service.name_any()) || listener_of(&service.metadata).is_some()
     };
     let (mut optional_services, required_services): (Vec<_>, Vec<_>) =
         objects.services.iter().cloned().partition(is_optional);
-    let has_policies = policy_refusals.is_empty();
-    withhold_unprotected_listeners(&mut optional_services, cluster, snapshot, has_policies);
+    let are_policies_applied = policy_refusals.is_empty();
+    withhold_unprotected_listeners(
+        &mut optional_services,
+        cluster,
+        snapshot,
+        are_policies_applied,
+    );
 
     let (.., service_refusals, budget_refusals) = futures::try_join!(
         apply_all(
@@ -134,24 +140,25 @@ fn listener_of(service: &ObjectMeta) -> Option<(&String, &String)> {
         .zip(labels.get(LABEL_LISTENER_TYPE))
 }
 
-/// Whether any server does not yet enforce the TLS or the authentication that the spec demands of
-/// the clients of `listener`.
+/// Whether the servers lag behind the spec's security settings for `listener`: at least one server
+/// does not yet enforce the required TLS or authentication.
 fn lacks_security(cluster: &RocketCluster, observed: &ObservedCluster, listener: &str) -> bool {
     let Some(security) = &cluster.spec.security else {
         return false;
     };
 
-    // The servers cannot adopt the spec's TLS settings while its Secret is unusable.
+    // While the TLS Secret is unusable, the servers cannot adopt the spec's TLS settings.
     if observed.unusable_tls_secret.is_some() {
         return true;
     }
 
-    // Find out what the spec demands. A listener's own TLS mode overrides the cluster's.
+    // Find out what the spec demands. If the listener has a TLS mode, it overrides the cluster-wide
+    // TLS mode.
     let enforcing = SecurityEnforcementMode::Enforcing;
     let needs_authentication = security
         .authentication
         .as_ref()
-        .is_some_and(|users| users.mode == enforcing);
+        .is_some_and(|authentication| authentication.mode == enforcing);
     let listener_tls = cluster
         .spec
         .listeners
@@ -164,18 +171,21 @@ fn lacks_security(cluster: &RocketCluster, observed: &ObservedCluster, listener:
     let needs_tls = tls_mode == Some(enforcing);
 
     observed.pods.iter().filter(|pod| !pod.ignored).any(|pod| {
-        // The pod has no TLS at all, or is less strict than the cluster-wide TLS settings.
+        // If the spec has cluster-wide TLS settings, the pod must have TLS. If these settings are
+        // enforcing, the pod must also be as strict as they are.
         let lacks_tls = security.tls.as_ref().is_some_and(|tls| {
             let skips_client_certificates =
                 tls.require_client_certificates && !pod.requires_client_certificates;
-            pod.tls.as_ref().is_none_or(|pod_tls| {
-                tls.mode == enforcing && (pod_tls.mode != enforcing || skips_client_certificates)
-            })
+            let is_less_strict = |pod_mode| pod_mode != enforcing || skips_client_certificates;
+            match &pod.tls {
+                None => true,
+                Some(pod_tls) => tls.mode == enforcing && is_less_strict(pod_tls.mode),
+            }
         });
 
-        // The pod accepts plaintext on this listener. A listener without a setting of its own
-        // follows the pod's TLS mode.
-        let admits_plaintext = pod.listener(listener).is_some_and(|pod_listener| {
+        // Check whether the pod accepts plaintext on this listener. A listener without a TLS
+        // setting of its own follows the pod's TLS mode.
+        let accepts_plaintext = pod.listener(listener).is_some_and(|pod_listener| {
             let pod_enforces_tls = pod.tls.as_ref().is_some_and(|tls| tls.mode == enforcing);
             !pod_listener.requires_tls.unwrap_or(pod_enforces_tls)
         });
@@ -184,12 +194,13 @@ fn lacks_security(cluster: &RocketCluster, observed: &ObservedCluster, listener:
         let is_broker = names::group_of(&pod.name).is_some();
         let lacks_authentication = needs_authentication && is_broker && !pod.enforces_users;
 
-        lacks_tls || (needs_tls && admits_plaintext) || lacks_authentication
+        lacks_tls || (needs_tls && accepts_plaintext) || lacks_authentication
     })
 }
 
-/// Applies objects that the servers can run without. If Kubernetes refuses an object permanently,
-/// the others are still applied, and the refusal is returned. A transient failure is an error.
+/// Applies objects that the servers can run without, and returns a refusal for each object that
+/// Kubernetes refuses permanently. Such a refusal does not keep the other objects from being
+/// applied. A transient failure is an error.
 async fn apply_optional<K: ManagedResource>(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -267,8 +278,8 @@ where
         .await
 }
 
-/// Applies an object with server-side apply, and reverts manual changes to it. Returns its name if
-/// the live object has changed as a result.
+/// Applies `object` with server-side apply, and reverts manual changes to the live object. Returns
+/// the object's name if the live object has changed as a result, and `None` otherwise.
 ///
 /// Nothing is sent if neither the desired nor the live object has changed since the last apply.
 async fn apply_one<K>(
@@ -283,27 +294,29 @@ where
     let api = api::<K>(context, cluster);
     let name = object.name_any();
     let serialized = object.text();
-    let key = key::<K>(cluster, &name);
+    let cache_key = key::<K>(cluster, &name);
     let live = live_objects.get(&name);
     let live_version = live.and_then(version);
 
     if context
         .applied
-        .is_current(&key, &serialized, live_version.as_deref())
+        .is_current(&cache_key, &serialized, live_version.as_deref())
     {
         return Ok(None);
     }
 
-    // An object that is not among ours may still exist, and belong to somebody else.
+    // `live_objects` has only the objects that this cluster owns. An object of this name may still
+    // exist and belong to somebody else, and must not be taken over.
     if live.is_none() {
         refuse_foreign(&api, cluster, &name).await?;
     }
 
-    let params = PatchParams::apply(FIELD_MANAGER).force();
-    let mut applied = match api.patch(&name, &params, &Patch::Apply(object)).await {
-        // Server-side apply merges lists by key. If a user has changed the number of a port, the
-        // merged list has two ports with the same name, which is invalid. In that case, replace the
-        // lists with a merge patch, and apply again.
+    let apply_params = PatchParams::apply(FIELD_MANAGER).force();
+    let mut applied = match api.patch(&name, &apply_params, &Patch::Apply(object)).await {
+        // A manual change can make the apply invalid, because server-side apply merges lists by
+        // key. For example, if a user has changed the number of a port, the merged list has two
+        // ports with the same name. So overwrite the spec's lists with a merge patch, and apply
+        // again.
         Err(error) if is_invalid(&error) && live.is_some() => {
             tracing::info!(namespace = cluster.namespace(), kind = K::NAME, name, %error, "replacing manual changes");
             let spec = serde_json::to_value(object).unwrap_or_default()["spec"].take();
@@ -312,14 +325,14 @@ where
             let _ = api
                 .patch(&name, &PatchParams::default(), &Patch::Merge(patch))
                 .await;
-            api.patch(&name, &params, &Patch::Apply(object)).await
+            api.patch(&name, &apply_params, &Patch::Apply(object)).await
         }
         other => other,
     }
     .during(|| format!("apply {} {name}", K::NAME))?;
 
-    // Server-side apply keeps the entries that somebody else has added to our lists and maps, so
-    // remove them separately.
+    // Server-side apply keeps the list items and map entries that somebody else has added to the
+    // object. Remove these foreign fields with a separate patch.
     if let Some(patch) = object.foreign_fields_patch(&applied) {
         applied = api
             .patch(&name, &PatchParams::default(), &Patch::Merge(&patch))
@@ -337,7 +350,7 @@ where
             "applied an object"
         );
     }
-    context.applied.insert(key, &serialized, new_version);
+    context.applied.insert(cache_key, &serialized, new_version);
     Ok(has_changed.then_some(name))
 }
 
@@ -394,11 +407,11 @@ async fn refuse_foreign<K: ManagedResource>(
     }
 }
 
-/// Evicts or deletes a pod, so that its StatefulSet recreates it. Returns the reason if Kubernetes
-/// refuses the eviction for now.
+/// Evicts or deletes a pod, so that its StatefulSet recreates it. Does nothing if the pod has been
+/// deleted or replaced since the plan was made.
 ///
-/// Returns `None` if the pod was removed. Also returns `None`, without doing anything, if the pod
-/// is no longer the one that the plan was based on.
+/// If Kubernetes refuses the eviction for now, returns the reason for the refusal. Otherwise
+/// returns `None`.
 pub(super) async fn restart(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -406,7 +419,7 @@ pub(super) async fn restart(
 ) -> Result<Option<String>, Error> {
     match remove_pod(context, cluster, restart, PodRemovalMode::Real).await? {
         PodRemovalOutcome::Done => {}
-        // The next reconcile decides about the new pod.
+        // If a new pod has taken the name, the next reconcile decides whether it needs a restart.
         PodRemovalOutcome::Replaced => return Ok(None),
         PodRemovalOutcome::Refused(reason) => return Ok(Some(reason)),
     }
@@ -446,7 +459,8 @@ pub(super) enum PodRemovalOutcome {
     Refused(String),
 }
 
-/// Evicts or deletes a pod, on condition that it still has the UID in `restart`.
+/// Evicts or deletes the pod that `restart` names, provided that the pod still has the UID
+/// `restart.uid`.
 pub(super) async fn remove_pod(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -515,8 +529,8 @@ fn eviction_refused(error: &kube::Error) -> Option<String> {
     }
 }
 
-/// Deletes the cluster's objects that are not in the plan. Volume claims are exempt: only their
-/// retention policy deletes volumes.
+/// Deletes the cluster's objects that are not in the plan. Volume claims are never deleted here,
+/// because the retention policy decides about them.
 pub(super) async fn prune(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -572,8 +586,8 @@ pub(super) async fn prune(
     .await
 }
 
-/// Deletes the live objects of one kind that are not among `desired`, and publishes an event for
-/// each.
+/// Deletes the live objects of kind `K` that are not among `desired`, and publishes an event for
+/// each deletion.
 async fn prune_kind<K: ManagedResource>(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -583,7 +597,8 @@ async fn prune_kind<K: ManagedResource>(
     let desired_names: BTreeSet<String> = desired.iter().map(ResourceExt::name_any).collect();
     for (name, meta) in live_objects {
         let is_terminating = meta.deletion_timestamp.is_some();
-        // An object with our labels but without an owner may be a user's copy, so it is kept.
+        // An object that has the operator's labels but no owner may be a copy that a user has made
+        // of one of the operator's objects. Such an object is kept.
         let owners = meta.owner_references.as_deref().unwrap_or_default();
         if desired_names.contains(name) || is_terminating || owners.is_empty() {
             continue;
@@ -621,7 +636,7 @@ async fn prune_kind<K: ManagedResource>(
                     )
                     .await;
             }
-            // The object is already gone, or another one has taken its name.
+            // The object is already gone, or a new object with another UID has taken its name.
             Err(error) if is_not_found(&error) || is_conflict(&error) => {}
             Err(error) => return Err(error).during(|| format!("remove {} {name}", K::NAME)),
         }
@@ -725,8 +740,9 @@ impl ManagedResource for Deployment {
     }
 }
 
-/// Returns a merge patch that removes the fields that somebody else has added to a pod template, or
-/// `None` if there are no such fields. Otherwise they would be rolled out together with ours.
+/// Returns a merge patch that removes the foreign fields from a pod template, or `None` if it has
+/// none. A field is *foreign* if somebody other than the operator has added it. Without the patch,
+/// the foreign fields would reach the pods in the operator's next rollout.
 ///
 /// `meta` is the metadata of the live StatefulSet or Deployment.
 fn template_foreign_fields_patch(
@@ -734,21 +750,19 @@ fn template_foreign_fields_patch(
     live: &PodTemplateSpec,
     meta: &ObjectMeta,
 ) -> Option<Value> {
-    // `managedFields` has one tree for each field manager, with the fields that it has set. This
-    // yields the template's subtrees: the operator's if `of_operator`, and otherwise everybody
-    // else's.
-    let field_trees = |of_operator: bool| {
-        meta.managed_fields
-            .iter()
-            .flatten()
-            .filter(move |entry| (entry.manager.as_deref() == Some(FIELD_MANAGER)) == of_operator)
-            .filter_map(|entry| {
-                let fields = entry.fields_v1.as_ref()?;
-                fields.0.get("f:spec")?.get("f:template")
-            })
-    };
-    let our_trees: Vec<&Value> = field_trees(true).collect();
-    let mut other_trees = field_trees(false);
+    // `managedFields` has one entry for each field manager. An entry holds a tree of the fields
+    // that its manager has set. Only the subtree for the pod template matters here.
+    let template_trees = meta.managed_fields.iter().flatten().filter_map(|entry| {
+        let fields = entry.fields_v1.as_ref()?;
+        let tree = fields.0.get("f:spec")?.get("f:template")?;
+        let is_ours = entry.manager.as_deref() == Some(FIELD_MANAGER);
+        Some((is_ours, tree))
+    });
+    let our_trees: Vec<&Value> = template_trees
+        .clone()
+        .filter_map(|(is_ours, tree)| is_ours.then_some(tree))
+        .collect();
+    let mut other_trees = template_trees.filter_map(|(is_ours, tree)| (!is_ours).then_some(tree));
     if !other_trees.any(|tree| has_foreign_fields(tree, &our_trees)) {
         return None;
     }

@@ -67,6 +67,10 @@ pub struct ReconcileContext {
 }
 
 impl ReconcileContext {
+    /// Creates the context with empty caches.
+    ///
+    /// `instance` identifies this operator process in the Kubernetes events that it reports.
+    /// `namespaces` are the namespaces to reconcile; an empty list means all of them.
     pub fn new(
         client: Client,
         defaults: OperatorDefaults,

@@ -22,16 +22,16 @@ pub(super) fn is_image_check(pod: &Pod) -> bool {
 
 /// Returns the state of an image check. Its outcome is `None` while the check is still running.
 ///
-/// Only our containers are considered, because one that a service mesh has injected never
-/// terminates.
+/// Only the containers that the operator has defined are considered. A service mesh may inject a
+/// sidecar, which never terminates.
 pub(super) fn observe(pod: &Pod) -> ObservedImageCheck {
     let statuses = pod
         .status
         .iter()
         .flat_map(|status| status.container_statuses.iter().flatten());
 
-    // There is one entry for each of our containers, which is `None` until the container has
-    // terminated.
+    // `terminations` has one entry for each of the operator's containers. An entry is `None` until
+    // its container has terminated.
     let terminations = Vec::from_iter(
         statuses
             .filter(|container| container.name.starts_with(IMAGE_CHECK))
@@ -74,8 +74,10 @@ pub(super) fn observe(pod: &Pod) -> ObservedImageCheck {
     }
 }
 
-/// Creates the image check pods of the plan, and deletes all others. If Kubernetes permanently
-/// refuses to create one, stops and returns the refusal.
+/// Creates the image check pods that the plan lists, and deletes all other image check pods.
+///
+/// If Kubernetes permanently refuses to create a pod, stops and returns that refusal. Returns
+/// `None` if no pod was refused.
 pub(super) async fn reconcile(
     context: &ReconcileContext,
     plan: &ReconcilePlan,
@@ -94,20 +96,22 @@ pub(super) async fn reconcile(
         }
 
         // A conflict means that the pod exists already.
-        let created = match api.create(&PostParams::default(), pod).await {
+        let creation_result = match api.create(&PostParams::default(), pod).await {
             Err(error) if is_conflict(&error) => Ok(()),
-            created => created.map(drop),
+            creation_result => creation_result.map(drop),
         };
-        match created.during(|| "create it".to_owned()) {
+        match creation_result.during(|| "create it".to_owned()) {
             Err(error) if error.is_permanent() => {
-                // Unless a new image is being checked, this is the pod that could end a rollback.
+                // If the rollout is checking a new image, the refused pod is that image check.
+                // Otherwise it is a start check, which tests whether rolled-back settings can be
+                // applied again.
                 let build_refusal = match plan.cluster.rollout.image_check {
                     Some(_) => image_check_failed,
                     None => start_check_refused,
                 };
                 return Ok(Some(build_refusal(pod, &error.to_string())));
             }
-            created => created?,
+            creation_result => creation_result?,
         }
     }
     Ok(None)

@@ -105,8 +105,8 @@ pub(super) struct MetadataRecord {
 }
 
 impl MetadataRecord {
-    /// Reads the record of a cluster from its ConfigMap. The record is empty if there is no
-    /// ConfigMap, and it is an error if the ConfigMap lacks this cluster's label.
+    /// Reads the metadata record of a cluster from its ConfigMap. Returns an empty record if there
+    /// is no ConfigMap. Fails if the ConfigMap lacks this cluster's label.
     pub(super) async fn read(
         context: &ReconcileContext,
         cluster: &RocketCluster,
@@ -128,14 +128,22 @@ impl MetadataRecord {
         let is_volume_claim =
             |owner: &&OwnerReference| owner.kind == PersistentVolumeClaim::kind(&());
         let volume_owners = owners.filter(is_volume_claim).cloned().collect();
-        let written = config_map.and_then(|map| map.data).unwrap_or_default();
-        let lines = |key: &str| written.get(key).into_iter().flat_map(|text| text.lines());
+        let stored_data = config_map.and_then(|map| map.data).unwrap_or_default();
+        let lines = |key: &str| {
+            stored_data
+                .get(key)
+                .into_iter()
+                .flat_map(|text| text.lines())
+        };
 
-        // Ignore the notes if they were recorded for an earlier cluster with this name. A note
-        // deletes a name whose object is missing, and after a restore the object may just not have
-        // been restored yet. The UID is kept in the data, because restore tools rewrite owner
+        // A note is a name that must be deleted from the brokers once its Kubernetes object is
+        // missing. Ignore the notes if they were recorded for an earlier cluster with the same
+        // name: after a restore, an object may be missing only because it has not been restored
+        // yet.
+        //
+        // The cluster's UID is read from the ConfigMap's data, because restore tools rewrite owner
         // references.
-        let is_same_cluster = written.get(CLUSTER_UID) == cluster.metadata.uid.as_ref();
+        let is_same_cluster = stored_data.get(CLUSTER_UID) == cluster.metadata.uid.as_ref();
         let mut record = Self::default();
         for (kind, notes_key, claims_key) in KEYS {
             let names = record.names_mut(kind);
@@ -146,10 +154,10 @@ impl MetadataRecord {
                 .claims
                 .extend(lines(claims_key).filter_map(parse_claim));
         }
-        record.topics.placements = parse_placements(written.get(PLACEMENTS));
+        record.topics.placements = parse_placements(stored_data.get(PLACEMENTS));
 
         Ok(Self {
-            written,
+            written: stored_data,
             volume_owners,
             ..record
         })
@@ -221,14 +229,15 @@ impl MetadataRecord {
         cluster: &RocketCluster,
     ) -> Result<(), Error> {
         let mut data = self.data();
-        let is_unused = self.written.is_empty() && data.values().all(String::is_empty);
+        let has_always_been_empty = self.written.is_empty() && data.values().all(String::is_empty);
         data.extend(cluster.uid().map(|uid| (CLUSTER_UID.to_owned(), uid)));
-        if data == self.written || is_unused {
+        if data == self.written || has_always_been_empty {
             return Ok(());
         }
 
-        // The cluster always owns the record. Volume claims own it too while it has placements, so
-        // that those last as long as the messages.
+        // The cluster always owns the ConfigMap. While the record has placements of ordered topics,
+        // the volume claims own the ConfigMap too, so that the placements last as long as the
+        // stored messages.
         let name = names::metadata_record(&cluster.name_any());
         let mut owners = Vec::from_iter(cluster.controller_owner_ref(&()));
         if !self.topics.placements.is_empty() {
@@ -237,7 +246,7 @@ impl MetadataRecord {
 
         // The managed-by label is omitted, so that the RocketCluster controller does not treat the
         // ConfigMap as one of its own objects.
-        let map = json!({
+        let config_map = json!({
             "apiVersion": "v1",
             "kind": "ConfigMap",
             "metadata": {
@@ -250,7 +259,7 @@ impl MetadataRecord {
 
         let params = PatchParams::apply(FIELD_MANAGER).force();
         let api = api::<ConfigMap>(context, cluster.namespace().as_deref());
-        api.patch(&name, &params, &Patch::Apply(&map))
+        api.patch(&name, &params, &Patch::Apply(&config_map))
             .await
             .during(|| format!("apply ConfigMap {name}"))?;
         self.written = data;

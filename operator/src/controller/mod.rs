@@ -100,8 +100,11 @@ async fn run_per_namespace<'a, F: Future<Output = ()>>(
     future::join_all(namespaces.iter().map(|n| controller(Some(n)))).await;
 }
 
-/// Runs the controller of one namespace, or of all, until `shutdown` is cancelled. A cluster is
-/// reconciled when it changes, and when any object with its label does.
+/// Runs the controller until `shutdown` is cancelled. The controller watches `namespace`, or all
+/// namespaces if that is `None`.
+///
+/// A cluster is reconciled when its RocketCluster changes, and when an object that is labelled with
+/// the cluster's name changes.
 async fn controller(
     context: Arc<ReconcileContext>,
     namespace: Option<&str>,
@@ -112,8 +115,9 @@ async fn controller(
     let metrics = context.metrics.clone();
 
     new_controller::<RocketClusterParseResult>(&context, namespace)
-        // Concurrent reconciles are not limited here, because they spend most of their time waiting
-        // for servers. `ReconcileContext::acquire_permit` limits their use of the API server.
+        // The number of concurrent reconciles is not limited here, because a reconcile spends most
+        // of its time waiting for brokers and name servers. `ReconcileContext::acquire_permit`
+        // limits the load on the Kubernetes API server.
         .with_config(Config::default().debounce(DEBOUNCE))
         .watches(
             api::<PartialObjectMeta<StatefulSet>>(&context, namespace),
@@ -162,7 +166,8 @@ async fn controller(
         )
         .watches(
             api::<PartialObjectMeta<PersistentVolumeClaim>>(&context, namespace),
-            // A new claim has only the labels of its StatefulSet's selector.
+            // A new claim lacks the managed-by label, because it gets only the labels of its
+            // StatefulSet's selector. So claims are selected by the cluster label.
             watcher::Config::default().labels(LABEL_CLUSTER),
             map_to_cluster(&context),
         )
@@ -176,8 +181,9 @@ async fn controller(
             match result {
                 // The error policy has already logged errors of reconciles.
                 Ok(_) | Err(ControllerError::ReconcilerFailed(..)) => {}
-                // The cluster was deleted, so drop its metrics. This case occurs because its
-                // objects are deleted after it, and each of those deletions triggers a reconcile.
+                // The cluster no longer exists, so drop its metrics. Kubernetes deletes a cluster's
+                // objects after the cluster itself, and each of those deletions still triggers a
+                // reconcile.
                 Err(ControllerError::ObjectNotFound(cluster_ref)) => {
                     metrics.remove_cluster(
                         cluster_ref.namespace.as_deref().unwrap_or_default(),
@@ -284,8 +290,9 @@ async fn reconcile_cluster(
         }
     };
 
-    // If the cached objects show that nothing has to change, `observe` also returns the plan.
-    // Otherwise the objects were just read, and still lack the warnings about their pods.
+    // `observe` returns a plan only if it has used the cached objects, and nothing has to change.
+    // Without a plan, the objects were freshly read, so Kubernetes' warnings about missing pods
+    // must still be added.
     let (mut snapshot, cached_plan) = match observe(context, cluster, &validated).await {
         Ok(observation) => observation,
         Err(error) => return report_failure(context, cluster, None, error).await,
@@ -297,27 +304,30 @@ async fn reconcile_cluster(
 
     let mut plan = cached_plan.unwrap_or_else(|| plan(&validated, &snapshot.observed));
 
-    // The changes that a new operator version brings are planned only once it is this cluster's
-    // turn in the upgrade queue.
+    // A new version of the operator may bring an update for the cluster. The plan leaves that
+    // update out until it is this cluster's turn in the upgrade queue.
     if let Some(update) = plan.update.clone() {
-        match upgrade_queue::try_start(context, cluster, &plan, update).await {
-            // It is this cluster's turn, so plan again with the update.
-            Ok(None) => {
-                snapshot.observed.may_apply_update = true;
-                plan = operator_core::plan::plan(&validated, &snapshot.observed);
-            }
-            // The update has to wait. Keep the reason for the status.
-            Ok(blocked_update) => plan.update = blocked_update,
+        let waiting_update = match upgrade_queue::try_start(context, cluster, &plan, update).await {
+            Ok(waiting_update) => waiting_update,
             Err(error) => return report_failure(context, cluster, None, error).await,
+        };
+        if waiting_update.is_some() {
+            // The status shows the update and the reason why it waits.
+            plan.update = waiting_update;
+        } else {
+            // It is this cluster's turn, so plan again with the update.
+            snapshot.observed.may_apply_update = true;
+            plan = operator_core::plan::plan(&validated, &snapshot.observed);
         }
     }
 
-    // Point the Services of unavailable brokers at other members of their groups, and watch for
+    // Point the Service of each unavailable broker at another member of its group. Then watch for
     // elections until the next reconcile.
     lend_services(&mut plan, &snapshot.observed);
     context.elections.renew(&context.client, &plan, &snapshot);
 
-    // A cluster that is paused or on hold gets only its status.
+    // If the cluster is paused or on hold, the plan is not executed, and only the status is
+    // written.
     if !plan.cluster.paused && !plan.is_on_hold {
         match execute(context, cluster, &plan, &snapshot).await {
             Ok(report) => merge_report(&mut plan, report),
@@ -425,8 +435,9 @@ async fn read_snapshot(
     let permit = context.acquire_permit().await;
     let change_count = context.snapshots.change_count(namespace, name);
     let live_objects = snapshot::read(context, validated).await?;
-    // Without watches there is no change count, and nothing is cached.
-    let packed = if change_count.is_some() {
+    // Pack the objects for the cache. If the operator runs without watches, there is no change
+    // count, and nothing is cached.
+    let packed_objects = if change_count.is_some() {
         live_objects.pack()
     } else {
         None
@@ -435,15 +446,18 @@ async fn read_snapshot(
     snapshot.observed.is_rolling = reports_rolling(cluster.status.as_ref());
 
     // Reconcile the Secrets, and get a client with the credentials that the servers require.
-    let desired_secret = validated.security.tls.as_ref().map(|tls| &tls.secret);
+    let desired_tls_secret = validated.security.tls.as_ref().map(|tls| &tls.secret);
     let admin_result =
         secrets::cluster_admin(context, cluster, validated, &snapshot.observed).await;
+    let is_about_tls_secret = |error: &Error| match error {
+        Error::Secret { name, .. } => Some(name) == desired_tls_secret,
+        _ => false,
+    };
     snapshot.servers = match admin_result {
-        // The TLS Secret that the spec names is unusable. Record that, so that the servers keep
-        // their current TLS settings, and try again with those. This fails too if the servers
-        // already use that Secret.
-        Err(error) if matches!(&error, Error::Secret { name, .. } if Some(name) == desired_secret) =>
-        {
+        // The TLS Secret that the spec names is unusable. Once that is recorded, the servers keep
+        // their current TLS settings, and the second attempt uses those settings. The second
+        // attempt also fails if the current settings name the same Secret.
+        Err(error) if is_about_tls_secret(&error) => {
             snapshot.observed.unusable_tls_secret = Some(error.to_string());
             secrets::cluster_admin(context, cluster, validated, &snapshot.observed).await?
         }
@@ -452,10 +466,11 @@ async fn read_snapshot(
     drop(permit);
 
     if snapshot.observed.unusable_tls_secret.is_some() {
-        // Cache nothing. Secrets are not watched, so only another read can notice a repair.
+        // Cache nothing. Secrets are not watched, so only a fresh read can notice that the TLS
+        // Secret has been repaired.
         context.snapshots.invalidate(namespace, name);
-    } else if let Some(packed) = packed {
-        let compressed = CompressedClusterSnapshot::new(packed, &snapshot.servers);
+    } else if let Some(packed_objects) = packed_objects {
+        let compressed = CompressedClusterSnapshot::new(packed_objects, &snapshot.servers);
         context
             .snapshots
             .insert(namespace, name, change_count, &compressed);
@@ -478,7 +493,8 @@ fn is_noop(plan: &ReconcilePlan) -> bool {
         && !plan.changes_record
 }
 
-/// Carries out a plan, and returns what it still waits for and what was rejected.
+/// Carries out a plan. Returns a report of what the cluster still waits for, and of the changes
+/// that were refused.
 async fn execute(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -487,8 +503,9 @@ async fn execute(
 ) -> Result<PlanExecutionReport, Error> {
     let observed = &snapshot.observed;
 
-    // Update the volume claims before anything is scaled down. Kubernetes deletes a claim with its
-    // pod only once the cluster is no longer an owner of the claim.
+    // Update the owners of the volume claims before anything is scaled down. As long as the
+    // RocketCluster is an owner of a claim, Kubernetes does not delete the claim together with its
+    // pod.
     let claim_refusal = volumes::update_claims(context, cluster, &plan.claim_updates).await?;
     let (changed_sets, object_refusals) =
         apply::apply(context, cluster, &plan.objects, snapshot).await?;
@@ -496,8 +513,8 @@ async fn execute(
     report.refusals.extend(object_refusals);
     report.refusals.extend(claim_refusal);
 
-    // Pods can be compared with a changed template only after Kubernetes has given it a revision.
-    // Until then the cluster is not considered up to date.
+    // Kubernetes needs a moment to compute the new revision of a changed StatefulSet. Until then,
+    // it is unknown which pods are outdated, so report that the cluster is waiting.
     let pending_revision = changed_sets
         .first()
         .map(|set| revision_pending_message(set));
@@ -531,8 +548,9 @@ async fn execute(
     let label_refusal = volumes::label(context, cluster, observed).await?;
     report.refusals.extend(label_refusal);
 
-    // The console comes last, and a refusal of it is only reported. Otherwise, for example, an
-    // admission webhook that refuses its Ingress would block all other changes.
+    // The console comes last. If Kubernetes refuses one of the console's objects, that is reported
+    // but does not fail the reconcile. So an admission webhook that refuses the Ingress, for
+    // example, cannot block the other changes.
     match apply::console(context, cluster, &plan.objects, snapshot).await {
         Ok(changed_deployment) => {
             let pending_rollout = changed_deployment.map(|name| revision_pending_message(&name));
@@ -596,16 +614,17 @@ async fn report_failure(
     Err(error)
 }
 
-/// Returns the time until the next reconcile after a successful one. It is short while a change is
-/// in progress or the cluster is near the front of the upgrade queue, and long otherwise.
+/// Returns how long to wait after a successful reconcile before the next reconcile. The wait is
+/// short while a change is in progress, or while the cluster is near the front of the upgrade
+/// queue. Otherwise it is long.
 fn requeue_interval(
     plan: &ReconcilePlan,
     status: Option<&operator_core::api::RocketClusterStatus>,
 ) -> Duration {
     let is_settled = plan.is_converged() && plan.config_updates.is_empty();
     if is_settled || plan.cluster.paused || plan.is_on_hold {
-        // Nothing is in progress. A cluster in the upgrade queue still checks for its turn, and the
-        // fewer clusters are ahead of it, the more often.
+        // Nothing is in progress, but a cluster in the upgrade queue must still check for its turn.
+        // The closer the cluster is to the front, the more often it checks.
         let clusters_ahead = plan
             .update
             .as_ref()
@@ -620,21 +639,21 @@ fn requeue_interval(
         };
     }
 
-    // A change is in progress. Poll less often once any part of it has stalled, which means that a
-    // wait has lasted long, or that a draining group has made no progress for long.
+    // A change is in progress. Poll less often if the change has stalled. It has stalled if a wait
+    // in the status began long ago, or if a scale-in last made progress long ago.
     let wait_starts = status
         .iter()
         .flat_map(|status| &status.waiting)
         .map(|wait| &wait.since);
-    let last_drain_progress = status
+    let last_scale_in_progress = status
         .and_then(|status| status.scale_in.as_ref())
         .map(|scale_in| &scale_in.progressed);
-    let oldest_wait = wait_starts
-        .chain(last_drain_progress)
+    let idle_since = wait_starts
+        .chain(last_scale_in_progress)
         .map(|since| since.0.as_second())
         .min();
     let now = status::now().0.as_second();
-    if oldest_wait.is_some_and(|since| now - since > operator_core::status::LONG_WAIT_SECONDS) {
+    if idle_since.is_some_and(|since| now - since > operator_core::status::LONG_WAIT_SECONDS) {
         STALLED_REQUEUE_INTERVAL
     } else {
         REQUEUE_INTERVAL

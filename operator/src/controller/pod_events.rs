@@ -45,8 +45,9 @@ struct PodQuery {
     waiting_since: i64,
 }
 
-/// Returns the latest Kubernetes warning about each pod that is missing, has not started or is on a
-/// lost node, by pod name. At most [`MAX_QUERIED_PODS`] pods are looked up.
+/// Returns the latest Kubernetes warning event for each pod in trouble, keyed by pod name. A pod is
+/// in trouble if it is missing, has not started, or is on a lost node. At most [`MAX_QUERIED_PODS`]
+/// pods are looked up.
 pub(super) async fn latest_warnings(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -54,17 +55,18 @@ pub(super) async fn latest_warnings(
     observed: &ObservedCluster,
 ) -> BTreeMap<String, String> {
     let api: Api<Event> = Api::namespaced(context.client.clone(), &validated.namespace);
-    let now = super::status::now().0.as_second();
-    // Include the groups that are being removed, because their pods have to run until then.
+    let now_seconds = super::status::now().0.as_second();
+    // Include the broker groups that are being removed, because their pods have to run until the
+    // removal is complete.
     let pods = desired_pods(&with_existing_brokers(validated, observed));
 
-    // The status lists what the cluster waits for, and since when. Look up the entries that name a
-    // pod and have lasted for a while.
+    // `status.waiting` lists what the cluster waits for, and since when. Query the events of each
+    // pod for which the cluster has waited at least `QUERY_AFTER_SECONDS`.
     let queries: Vec<PodQuery> = cluster
         .status
         .iter()
         .flat_map(|status| &status.waiting)
-        .filter(|wait| now - wait.since.0.as_second() >= QUERY_AFTER_SECONDS)
+        .filter(|wait| now_seconds - wait.since.0.as_second() >= QUERY_AFTER_SECONDS)
         .filter_map(|wait| {
             let desired = pods.iter().find(|desired| desired.pod == wait.r#for)?;
             Some(PodQuery {

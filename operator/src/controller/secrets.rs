@@ -128,8 +128,8 @@ impl BrokerPasswordCache {
     }
 }
 
-/// Returns an admin client with the credentials that the cluster's servers require. On the way,
-/// creates the missing Secrets and renews certificates.
+/// Returns an admin client with the credentials that the cluster's servers require. Also creates
+/// the cluster's missing Secrets, and renews its certificates.
 pub(super) async fn cluster_admin(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -148,14 +148,15 @@ pub(super) async fn cluster_admin(
         has_changed_certificate: AtomicBool::new(false),
     };
 
-    // Without credentials, the shared plain client is used.
+    // If there are no credentials, use the plain client that all clusters share. Inserting `None`
+    // removes this cluster's cached client.
     let Some(credentials) = secrets.operator_credentials(observed).await? else {
         context.clients.insert(namespace, name, None);
         return Ok(Arc::clone(&context.admin));
     };
 
-    // This may take one step of a CA renewal. The credentials that were just read remain valid
-    // after one step, and the next reconcile reads the new ones.
+    // A renewal of the CA has several steps, and this call takes at most one. `credentials` remain
+    // valid after one step, and the next reconcile reads the renewed credentials.
     secrets.renew_authority(&credentials, observed).await?;
 
     // Reuse the cached client, with its connections, as long as the credentials are the same.
@@ -165,7 +166,8 @@ pub(super) async fn cluster_admin(
         None => {
             let client = connect(&credentials).map_err(|error| {
                 let tls = effective_security(validated, observed).tls;
-                unusable(&tls.map(|tls| tls.secret).unwrap_or_default(), &error)
+                let tls_secret_name = tls.map(|tls| tls.secret).unwrap_or_default();
+                unusable(&tls_secret_name, &error)
             })?;
             let entry = Some((credentials, client.clone()));
             context.clients.insert(namespace, name, entry);
@@ -232,7 +234,8 @@ impl SecretReconciler<'_> {
     ) -> Result<Option<OperatorClientCredentials>, Error> {
         let settings = effective_security(self.validated, observed);
 
-        // Without authentication, the brokers' passwords no longer have to be remembered.
+        // The operator remembers the brokers' passwords in order to recreate a deleted Secret.
+        // Without authentication, these passwords are no longer needed.
         if settings.authentication.is_none() {
             let namespace = &self.validated.namespace;
             let cluster = &self.validated.name;
@@ -242,7 +245,8 @@ impl SecretReconciler<'_> {
             return Ok(None);
         }
 
-        // Each lookup below returns `None` only if its Secret is missing and the cluster is paused.
+        // `ensure_users` and `client_tls` return `None` if their Secret is missing and the cluster
+        // is paused. The operator then has no credentials at all.
         let user = match settings.authentication {
             Some(_) => match self.ensure_users(settings.password_rotation).await? {
                 Some(user) => Some(user),
@@ -340,44 +344,46 @@ impl SecretReconciler<'_> {
         }))
     }
 
-    /// Ensures that the brokers' Secret for the password generation `number` exists, and returns
-    /// its content. Returns `None` if it is missing and the cluster is paused.
+    /// Ensures that the brokers' Secret for one generation of passwords exists, and returns the
+    /// Secret's content. Each password rotation starts a new generation. Returns `None` if the
+    /// Secret is missing and the cluster is paused.
     ///
-    /// The Secret holds the internal user of that generation, and a copy of the initial user,
-    /// `admin`.
+    /// The Secret holds two users: the brokers' internal user of that generation, and a copy of the
+    /// cluster's initial user, whose credentials are in `initial_user`.
     async fn ensure_broker_secret(
         &self,
-        number: i32,
-        admin: &SecretData,
+        generation: i32,
+        initial_user: &SecretData,
     ) -> Result<Option<SecretData>, Error> {
         let cluster = &self.validated.name;
-        let name = names::internal_secret(cluster, number);
-        let user = names::internal_username(number);
+        let secret_name = names::internal_secret(cluster, generation);
+        let username = names::internal_username(generation);
         let namespace = &self.validated.namespace;
-        let passwords = &self.context.broker_passwords;
+        let remembered_passwords = &self.context.broker_passwords;
 
-        // Running brokers know only the password with which they started. If the Secret was
-        // deleted, recreate it with the remembered password; otherwise generate one.
+        // Running brokers know only the password with which they started. So if the operator
+        // remembers a password, the Secret was deleted and is recreated with that password.
+        // Otherwise a new password is generated.
         let generate = || {
-            let credentials = match passwords.get(namespace, cluster, number) {
+            let credentials = match remembered_passwords.get(namespace, cluster, generation) {
                 Some(password) => SecretData::from([
-                    (security::USERNAME.to_owned(), user.clone()),
+                    (security::USERNAME.to_owned(), username.clone()),
                     (security::PASSWORD.to_owned(), password),
                 ]),
-                None => security::user(&user, random()?),
+                None => security::user(&username, random()?),
             };
-            Ok(security::broker_secret_data(&credentials, admin))
+            Ok(security::broker_secret_data(&credentials, initial_user))
         };
-        let Some(data) = self.ensure(&name, OPAQUE, generate).await? else {
+        let Some(data) = self.ensure(&secret_name, OPAQUE, generate).await? else {
             return Ok(None);
         };
-        check_user(&name, &data)?;
-        passwords.insert(namespace, cluster, number, data.get(security::PASSWORD));
+        check_user(&secret_name, &data)?;
+        remembered_passwords.insert(namespace, cluster, generation, data.get(security::PASSWORD));
 
         // Keep the copy of the initial user up to date.
-        let desired_data = security::broker_secret_data(&data, admin);
+        let desired_data = security::broker_secret_data(&data, initial_user);
         if desired_data != data && !self.validated.paused {
-            self.change(&name, &desired_data).await?;
+            self.change(&secret_name, &desired_data).await?;
         }
         Ok(Some(data))
     }
@@ -398,8 +404,11 @@ impl SecretReconciler<'_> {
         Ok(Some(data))
     }
 
-    /// Returns the content of a Secret, after creating it with `generate` if it does not exist.
-    /// Returns `None` if it does not exist and the cluster is paused.
+    /// Returns the content of the Secret `name`. If the Secret does not exist, creates it with the
+    /// content that `generate` returns. If it exists, updates its owner references.
+    ///
+    /// Returns `None` if the Secret does not exist and the cluster is paused, because nothing is
+    /// created for a paused cluster.
     async fn ensure(
         &self,
         name: &str,
@@ -419,10 +428,12 @@ impl SecretReconciler<'_> {
             return Ok(None);
         }
 
+        // The Secret belongs to the whole cluster, not to one component or broker group.
+        let (component, group) = (None, None);
         let metadata = ObjectMeta {
             name: Some(name.to_owned()),
             namespace: Some(self.validated.namespace.clone()),
-            labels: Some(labels(self.validated, None, None)),
+            labels: Some(labels(self.validated, component, group)),
             owner_references: Some(self.owners()),
             ..ObjectMeta::default()
         };

@@ -116,14 +116,16 @@ impl CompressedClusterSnapshot {
     }
 }
 
-/// Reads the cluster's objects from the API server. Of some kinds, only the metadata is needed.
+/// Reads the cluster's objects from the API server. For some kinds of objects, only the metadata is
+/// read.
 pub(super) async fn read(
     context: &ReconcileContext,
     cluster: &ValidatedClusterSpec,
 ) -> Result<LiveKubeObjects, Error> {
-    let managed = selector(cluster);
-    // New claims have only the labels of their StatefulSet's selector, and the metadata record has
-    // only the cluster label, so these two are listed without the managed-by label.
+    let managed_by_operator = selector(cluster);
+    // Claims and ConfigMaps are listed by the cluster label alone, because some of them lack the
+    // managed-by label. These are new claims, and the *metadata record*: the ConfigMap in which the
+    // operator keeps its records of topics, consumer groups and users.
     let by_cluster = ListParams::default().labels(&format!("{LABEL_CLUSTER}={}", cluster.name));
 
     let (
@@ -142,28 +144,30 @@ pub(super) async fn read(
         list::<ConfigMap>(context, cluster, &by_cluster),
         list_owned_metadata::<PodDisruptionBudget>(context, cluster),
         list_owned_metadata::<NetworkPolicy>(context, cluster),
-        list::<Service>(context, cluster, &managed),
-        list::<StatefulSet>(context, cluster, &managed),
-        list::<Deployment>(context, cluster, &managed),
+        list::<Service>(context, cluster, &managed_by_operator),
+        list::<StatefulSet>(context, cluster, &managed_by_operator),
+        list::<Deployment>(context, cluster, &managed_by_operator),
         list_owned_metadata::<Ingress>(context, cluster),
-        list::<Pod>(context, cluster, &managed),
+        list::<Pod>(context, cluster, &managed_by_operator),
         list::<PersistentVolumeClaim>(context, cluster, &by_cluster),
     )?;
 
     add_unlabeled_claims(context, cluster, &stateful_sets, &pods, &mut claims).await?;
 
-    // Take the placements of ordered topics from the metadata record. Then drop the record, which
-    // lacks the managed-by label, so that it is not treated as one of the managed ConfigMaps.
-    let record = config_maps
+    // Take the placements of ordered topics from the metadata record. Then keep only the ConfigMaps
+    // with the managed-by label, which removes the metadata record from the list.
+    let metadata_record = config_maps
         .iter()
         .find(|map| map.name_any() == names::metadata_record(&cluster.name));
-    let topic_placements = record.and_then(|map| map.data.as_ref()?.get(PLACEMENTS).cloned());
+    let topic_placements =
+        metadata_record.and_then(|map| map.data.as_ref()?.get(PLACEMENTS).cloned());
     config_maps.retain(|map| {
         map.labels()
             .get(LABEL_MANAGED_BY)
             .is_some_and(|by| by == MANAGED_BY)
     });
 
+    // Add the zone of each pod's node to our in-memory copy of the pod.
     context.zones.label(&context.client, &mut pods).await;
     Ok(LiveKubeObjects {
         service_accounts,
@@ -180,8 +184,9 @@ pub(super) async fn read(
     })
 }
 
-/// Adds to `claims` those that a user has created for the servers, and that do not have our label
-/// yet. A list by label misses them, so they are read by name.
+/// Adds to `claims` the volume claims that a user has created by hand for the servers' pods. Such a
+/// claim does not have the cluster label yet, so a list by label misses it, and it must be read by
+/// name.
 async fn add_unlabeled_claims(
     context: &ReconcileContext,
     cluster: &ValidatedClusterSpec,
@@ -193,8 +198,8 @@ async fn add_unlabeled_claims(
         Api::namespaced(context.client.clone(), &cluster.namespace);
     let listed_names = BTreeSet::from_iter(claims.iter().map(ResourceExt::name_any));
 
-    // Each pod that exists, or that a StatefulSet will create, has a claim named after it. Only the
-    // pods of StatefulSets have the pod name label.
+    // A claim is named after its pod. Consider the existing pods of the StatefulSets, which are
+    // recognized by `LABEL_POD_NAME`, and the pods that the StatefulSets will create.
     let existing_pods = pods
         .iter()
         .filter(|pod| pod.labels().contains_key(LABEL_POD_NAME))
@@ -231,9 +236,9 @@ fn observed_claim(claim: &PersistentVolumeClaim, pods: &[Pod]) -> Option<(String
         .iter()
         .flat_map(|s| s.conditions.iter().flatten());
     let pending_resize = conditions.find(|c| c.type_ == FILE_SYSTEM_RESIZE_PENDING);
-    // The pod has to restart if the kubelet has not expanded the mounted file system in time. A pod
-    // that was created after the volume grew has already mounted it anew, so another restart cannot
-    // help.
+    // After a volume has grown, the kubelet should expand its file system while it is mounted. If
+    // that has not happened in time, the pod must restart to mount the volume again. A restart
+    // cannot help a pod that was created after the volume grew.
     let needs_remount = pending_resize
         .and_then(|condition| condition.last_transition_time.as_ref())
         .zip(pod.and_then(|pod| pod.metadata.creation_timestamp.as_ref()))
@@ -242,8 +247,9 @@ fn observed_claim(claim: &PersistentVolumeClaim, pods: &[Pod]) -> Option<(String
             pod_created_at <= pending_since && waited_seconds >= ONLINE_RESIZE_SECONDS
         });
 
-    // The size is the larger of the request and the capacity. The capacity can be larger, because a
-    // volume that is already large enough is not asked to grow, and keeps its old request.
+    // The claim's size is the larger of its requested size and its capacity. The capacity can
+    // exceed the request, because the operator does not raise the request of a volume that is
+    // already large enough.
     let capacity = claim
         .status
         .as_ref()
@@ -297,13 +303,15 @@ impl LiveKubeObjects {
     ) -> ClusterSnapshot {
         let services = &self.services;
 
-        // The cluster IP of every Service, by name. A broker's Service is named after its pod.
-        let broker_ips: BTreeMap<String, String> = services
+        // The cluster IP of every Service, by the Service's name. A broker's Service has the same
+        // name as the broker's pod, so the plan can look up a broker's IP here by pod name.
+        let service_ips: BTreeMap<String, String> = services
             .iter()
             .filter_map(|service| Some((service.name_any(), cluster_ip(service)?)))
             .collect();
 
-        // Earlier plans have left their records in the metadata of the StatefulSets and ConfigMaps.
+        // Each plan stores what the next reconcile has to know as `StatefulSetRecord`s. Read these
+        // records from the metadata of the StatefulSets and ConfigMaps.
         let config_maps = metadata_by_name(&self.config_maps);
         let sets = self.stateful_sets.iter().map(|set| &set.metadata);
         let records = StatefulSetRecord::read_all(sets.chain(config_maps.values()));
@@ -312,7 +320,7 @@ impl LiveKubeObjects {
         let mut observed = ObservedCluster {
             sources: BTreeMap::new(),
             now: super::status::now().0,
-            name_server_ip: broker_ips.get(&names::name_server(&cluster.name)).cloned(),
+            name_server_ip: service_ips.get(&names::name_server(&cluster.name)).cloned(),
             pods: pods
                 .iter()
                 .filter(|pod| !is_image_check(pod) && belongs_to(pod, &self.stateful_sets))
@@ -326,9 +334,9 @@ impl LiveKubeObjects {
             console: self
                 .deployments
                 .iter()
-                .find(|o| o.name_any() == names::console(&cluster.name))
+                .find(|deployment| deployment.name_any() == names::console(&cluster.name))
                 .map(|deployment| observed_console(deployment, pods)),
-            broker_ips,
+            broker_ips: service_ips,
             claims: self
                 .claims
                 .iter()
@@ -338,7 +346,7 @@ impl LiveKubeObjects {
             config_files: self
                 .config_maps
                 .into_iter()
-                .map(|o| (o.name_any(), o.data.unwrap_or_default()))
+                .map(|map| (map.name_any(), map.data.unwrap_or_default()))
                 .collect(),
             may_apply_update: false,
             is_rolling: false,
@@ -350,8 +358,8 @@ impl LiveKubeObjects {
             events: BTreeMap::new(),
         };
 
-        // Compute the listeners' addresses also for groups that are being removed, because external
-        // consumers still read from them.
+        // Compute the listeners' addresses. Include the broker groups that are being removed,
+        // because external consumers still read from those groups.
         let full_cluster = with_existing_brokers(cluster, &observed);
         observed.listeners = listeners::addresses(&full_cluster, &observed, services);
 
@@ -456,7 +464,8 @@ fn cluster_ip(service: &Service) -> Option<String> {
         .filter(|ip| !ip.is_empty() && ip != "None")
 }
 
-/// Converts a pod to what the plan needs to know about it. The server's report is added later.
+/// Extracts from a pod what the plan needs to know. The field `server` is filled in later, with the
+/// report of the server that runs in the pod.
 fn observed_pod(pod: &Pod) -> ObservedPod {
     let annotation = |name: &str| pod.annotations().get(name).map(String::as_str);
     ObservedPod {

@@ -154,8 +154,12 @@ where
     }
 }
 
-/// Publishes an event for each election, when the cluster becomes ready or loses a server, and for
-/// each new problem that the user has to solve. `before` is the previous status, if there is one.
+/// Publishes Kubernetes events for the changes between two statuses of the cluster:
+/// - a master was elected;
+/// - the cluster has become ready or has lost a server;
+/// - there is a new problem that the user has to solve.
+///
+/// `before` is `None` if the cluster had no status yet.
 async fn record_transitions(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -176,13 +180,13 @@ async fn record_transitions(
 
     // `transition_event_type` decides which changes of conditions deserve an event.
     for condition in &after.conditions {
-        let old = before.and_then(|status| {
+        let old_condition = before.and_then(|status| {
             status
                 .conditions
                 .iter()
                 .find(|c| c.type_ == condition.type_)
         });
-        if let Some(type_) = transition_event_type(old, condition) {
+        if let Some(type_) = transition_event_type(old_condition, condition) {
             context
                 .record_event(
                     &reference(cluster),

@@ -83,8 +83,9 @@ impl<K: Resource> Resource for DeserializeGuard<K> {
     }
 }
 
-/// If the object cannot be read, reports that in its conditions and in an event, and returns the
-/// conditions. Returns `None` for a readable object.
+/// Reports an object that the operator cannot deserialize. The problem is written to the object's
+/// conditions and to an event, and the new conditions are returned. Returns `None` for a readable
+/// object.
 ///
 /// The rest of the status is kept, including what a newer operator has written.
 pub(super) async fn report<K>(
@@ -108,11 +109,12 @@ where
         "{error}. Nothing is changed for this object: correct it, or upgrade the operator, which has version {}",
         context.defaults.tag
     );
-    let before: Vec<Condition> = Vec::deserialize(&status["conditions"]).unwrap_or_default();
-    let conditions = unreadable_conditions(&before, metadata.generation, &message, &now());
+    let old_conditions: Vec<Condition> =
+        Vec::deserialize(&status["conditions"]).unwrap_or_default();
+    let conditions = unreadable_conditions(&old_conditions, metadata.generation, &message, &now());
 
-    // The problem has been reported already.
-    if conditions == before {
+    // If the conditions are unchanged, the problem has been reported already.
+    if conditions == old_conditions {
         return Some(conditions);
     }
 
@@ -124,8 +126,8 @@ where
     let mut status = status.as_object().cloned().unwrap_or_default();
     status.insert("observedGeneration".to_owned(), json!(metadata.generation));
     status.insert("conditions".to_owned(), json!(conditions));
-    // A failure is only logged, because the API server may reject every write to such an object.
-    // The user still gets the event.
+    // A failed patch is only logged, because the API server may reject every write to an unreadable
+    // object. The user still gets the event.
     if let Err(error) = patch::<K>(context, &namespace, &name, &status).await {
         tracing::warn!(namespace, name, %error, "cannot write the status");
     }

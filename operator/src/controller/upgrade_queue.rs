@@ -18,13 +18,16 @@ use super::status::{now, write};
 use crate::controller::context::ReconcileContext;
 use crate::error::{Error, KubeResultExt};
 
-/// Tries to start the update of a cluster. Returns `None` if the cluster may apply the update now.
-/// Otherwise returns the update, with the reason why it waits unless the cluster is paused or on
-/// hold.
+/// Tries to start the update of a cluster to a new operator version.
 ///
-/// A cluster announces the update in its status before it begins, and the other clusters see it
-/// there. Only one replica of the operator leads, so a lock in this process is enough to keep two
-/// clusters from beginning at the same time.
+/// Returns `None` if the cluster may apply the update now. Returns `Some(update)` if the update
+/// must wait, with the reason in its `blocker`. For a cluster that is paused or on hold, no blocker
+/// is set.
+///
+/// Clusters take turns in the upgrade queue. Each cluster announces its update in its status, where
+/// the reconciles of the other clusters see it. A lock keeps two clusters from starting at the same
+/// time. The lock can be local to this process, because only one replica of the operator is the
+/// leader.
 pub(super) async fn try_start(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -40,9 +43,9 @@ pub(super) async fn try_start(
         return Ok(Some(update));
     }
 
-    // Continue an update that an earlier reconcile has begun, even if the operator's version has
-    // changed since, because the newer version may repair it. With the manual policy, continue only
-    // toward the requested version.
+    // If an earlier reconcile has started an update, continue it. This applies even if the
+    // operator's version has changed since, because the newer version may repair a failing update.
+    // With the manual policy, however, the target version must still be the same.
     let is_manual = cluster.spec.updates.policy == UpdatePolicy::Manual;
     let may_continue = !is_manual || status::is_updating_to(cluster.status.as_ref(), &update.to);
     if is_updating(cluster) && may_continue {
@@ -60,14 +63,15 @@ pub(super) async fn try_start(
         }
     }
 
-    // Check the queue of all clusters. The lock is held until the status announces the update.
+    // Check whether it is this cluster's turn in the queue. The lock is held until the cluster's
+    // status announces the update.
     let namespace = cluster.namespace().unwrap_or_default();
     let name = cluster.name_any();
-    let mut fleet = context.fleet.lock().await;
+    let mut fleet_cache = context.fleet.lock().await;
     if !is_update_forced {
-        // A cached list is good enough to keep waiting. If it shows no blocker, confirm that with a
-        // fresh list.
-        if let Some((listed_at, cached_entries)) = fleet.as_ref()
+        // The cached list of all clusters may be outdated. It suffices to keep this cluster
+        // waiting, but only a fresh list may let the update start.
+        if let Some((listed_at, cached_entries)) = fleet_cache.as_ref()
             && listed_at.elapsed() < context.fleet_cache_ttl
         {
             update.blocker = queue_blocker(&namespace, &name, cached_entries);
@@ -75,19 +79,20 @@ pub(super) async fn try_start(
         if update.blocker.is_none() {
             let entries = list(context, &update.to).await?;
             update.blocker = queue_blocker(&namespace, &name, &entries);
-            *fleet = Some((Instant::now(), entries));
+            *fleet_cache = Some((Instant::now(), entries));
         }
         if update.blocker.is_some() {
             return Ok(Some(update));
         }
     }
 
-    // Announce the update. The cached list does not show it, so drop that list.
-    let previous = cluster.status.as_ref();
+    // Announce the update. This makes the cached list outdated, so clear the cache.
+    let previous_status = cluster.status.as_ref();
     let generation = cluster.metadata.generation;
-    let updating_status = status::with_update_started(previous, generation, &update.to, &now());
-    write(context, cluster, previous, &updating_status).await?;
-    *fleet = None;
+    let updating_status =
+        status::with_update_started(previous_status, generation, &update.to, &now());
+    write(context, cluster, previous_status, &updating_status).await?;
+    *fleet_cache = None;
     tracing::info!(
         namespace,
         name,
@@ -98,33 +103,35 @@ pub(super) async fn try_start(
     Ok(None)
 }
 
-/// Lists the queue entries of all readable clusters, for an update to `version`.
+/// Lists the clusters in all watched namespaces, and returns their entries in the queue for the
+/// upgrade to `version`. Clusters that cannot be parsed are left out.
 async fn list(
     context: &ReconcileContext,
     version: &str,
 ) -> Result<Arc<[UpgradeQueueEntry]>, Error> {
-    let scopes: Vec<Api<RocketClusterParseResult>> = if context.namespaces.is_empty() {
+    // An empty list of namespaces means that all namespaces are watched.
+    let apis: Vec<Api<RocketClusterParseResult>> = if context.namespaces.is_empty() {
         vec![Api::all(context.client.clone())]
     } else {
         context
             .namespaces
             .iter()
-            .map(|n| Api::namespaced(context.client.clone(), n))
+            .map(|namespace| Api::namespaced(context.client.clone(), namespace))
             .collect()
     };
 
     let mut entries = Vec::new();
-    for api in scopes {
+    for api in apis {
         let clusters = api
             .list(&ListParams::default())
             .await
             .during(|| "list rocketclusters".to_owned())?;
-        let readable = clusters
+        let parsed_clusters = clusters
             .items
             .iter()
             .filter_map(|cluster| cluster.0.as_ref().ok());
         entries.extend(
-            readable.filter_map(|cluster| UpgradeQueueEntry::from_cluster(cluster, version)),
+            parsed_clusters.filter_map(|cluster| UpgradeQueueEntry::from_cluster(cluster, version)),
         );
     }
     Ok(entries.into())

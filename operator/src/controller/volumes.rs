@@ -56,37 +56,39 @@ where
     super::api(context, cluster.namespace().as_deref())
 }
 
-/// Sets the spec's labels on the existing claims, and removes those that the spec no longer has.
-/// This cannot be left to the StatefulSet, whose claim templates are immutable. Returns the first
-/// refusal, if there is one.
+/// Sets the labels of `spec.labels` on the existing claims, and removes the labels that have been
+/// dropped from the spec. The StatefulSet cannot do this, because its claim templates are
+/// immutable.
+///
+/// Returns the first refusal, if Kubernetes refuses to change a claim.
 pub(super) async fn label(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     observed: &ObservedCluster,
 ) -> Result<Option<RejectedSpecChange>, Error> {
-    // Each claim lists the keys that came from the spec in an annotation, so that they can be told
-    // from other people's labels later.
+    // An annotation on each claim lists the label keys that came from the spec. It distinguishes
+    // these labels from those that somebody else has set.
     let mut desired_labels = cluster.spec.labels.clone();
     let spec_keys = Vec::from_iter(desired_labels.keys().map(String::as_str)).join(",");
-    // Also add the cluster label, which a claim that a user has created lacks.
+    // Also add the cluster label, which is missing on a claim that a user has created.
     desired_labels.insert(LABEL_CLUSTER.to_owned(), cluster.name_any());
 
     let mut refusal = None;
     let claims = observed.claims.values().filter(|c| !c.is_terminating());
     for meta in claims.map(|claim| &claim.metadata) {
-        let old_keys = meta
+        let old_spec_keys = meta
             .annotations
             .as_ref()
             .and_then(|annotations| annotations.get(ANNOTATION_LABELS))
             .map_or("", String::as_str);
         let has_label =
             |(key, value)| meta.labels.as_ref().and_then(|labels| labels.get(key)) == Some(value);
-        if old_keys == spec_keys && desired_labels.iter().all(has_label) {
+        if old_spec_keys == spec_keys && desired_labels.iter().all(has_label) {
             continue;
         }
 
-        // An old key that is no longer desired maps to null, which removes the label.
-        let all_keys = old_keys
+        // In a merge patch, null removes a label. An old key that is no longer desired gets null.
+        let all_keys = old_spec_keys
             .split_terminator(',')
             .chain(desired_labels.keys().map(String::as_str));
         let labels: BTreeMap<_, _> = all_keys.map(|key| (key, desired_labels.get(key))).collect();
@@ -131,8 +133,9 @@ pub(super) async fn update_claims(
     Ok(refusal)
 }
 
-/// Sends a merge patch to a claim, and returns the refusal if Kubernetes refuses it permanently.
-/// `verb` and `remedy` go into the refusal's message.
+/// Sends a merge patch to the claim `name`. Returns a refusal if Kubernetes refuses the patch
+/// permanently. For the refusal's message, `verb` names the action, such as "label", and `remedy`
+/// says what the user can do.
 ///
 /// A claim that was changed or deleted in the meantime is skipped; the next reconcile decides
 /// again.
@@ -144,8 +147,8 @@ async fn patch_claim(
     verb: &str,
     remedy: &str,
 ) -> Result<Option<RejectedSpecChange>, Error> {
-    // Drop the cached snapshot now, because the watch may report this change only after the next
-    // reconcile has used the cache.
+    // Drop the cached snapshot of the cluster's objects now. The watch may report the patch too
+    // late, and the next reconcile would then see the old claim.
     let namespace = cluster.namespace().unwrap_or_default();
     context
         .snapshots
@@ -165,12 +168,14 @@ async fn patch_claim(
             reason: RefusalReason::ObjectRefused,
             message: format!("{error}. Remedy: {remedy}"),
         })),
-        other => other.map(|()| None),
+        Err(error) => Err(error),
+        Ok(()) => Ok(None),
     }
 }
 
-/// Expands the volumes that the plan wants larger. Once all volumes of a StatefulSet have the new
-/// size, recreates it, because its claim templates cannot be changed in place.
+/// Expands the volumes that are smaller than the plan asks for. Once all volumes of a StatefulSet
+/// have the new size, recreates the StatefulSet, because its claim templates cannot be changed in
+/// place.
 pub(super) async fn expand(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -189,20 +194,20 @@ pub(super) async fn expand(
         .await
         .during(|| "list persistentvolumeclaims".to_owned())?;
 
-    for step in &plan.volume_expansions {
-        // Expand each claim of this StatefulSet. Only the first one that is still growing is
-        // reported.
+    for expansion in &plan.volume_expansions {
+        // Expand each claim of this StatefulSet. `progress.waiting` reports only the first claim
+        // that is still growing.
         let mut all_grown = true;
         for claim in claims
             .items
             .iter()
-            .filter(|claim| is_expanded_by(claim, step))
+            .filter(|claim| is_expanded_by(claim, expansion))
         {
             let is_mounted = observed
                 .pods
                 .iter()
                 .any(|pod| claim.name_any() == format!("{CLAIM}-{}", pod.name));
-            match expand_claim(&claim_api, claim, step, is_mounted).await? {
+            match expand_claim(&claim_api, claim, expansion, is_mounted).await? {
                 VolumeExpansionState::Grown => continue,
                 VolumeExpansionState::Growing(message) => {
                     progress.waiting.get_or_insert(message);
@@ -215,14 +220,15 @@ pub(super) async fn expand(
             continue;
         }
 
-        let name = &step.stateful_set;
+        // All volumes have grown, so the StatefulSet can get its new claim templates.
+        let name = &expansion.stateful_set;
         let desired_set = plan
             .objects
             .stateful_sets
             .iter()
             .find(|set| set.name_any() == *name);
         if let Some(set) = desired_set {
-            recreate_stateful_set(context, cluster, set, step).await?;
+            recreate_stateful_set(context, cluster, set, expansion).await?;
             progress
                 .waiting
                 .get_or_insert_with(|| revision_pending_message(name));
@@ -256,15 +262,16 @@ enum VolumeExpansionState {
     Refused(RejectedSpecChange),
 }
 
-/// Requests the new size for a claim if necessary, and returns how far its expansion has got.
+/// Requests the size `expansion.to` for a claim, unless that has been done before. Returns the
+/// state of the claim's expansion. `is_mounted` says whether a pod uses the claim.
 async fn expand_claim(
     api: &Api<PersistentVolumeClaim>,
     claim: &PersistentVolumeClaim,
-    step: &VolumeExpansion,
+    expansion: &VolumeExpansion,
     is_mounted: bool,
 ) -> Result<VolumeExpansionState, Error> {
     let name = claim.name_any();
-    let desired_bytes = size_bytes(&step.to);
+    let desired_bytes = size_bytes(&expansion.to);
     let status = claim.status.as_ref();
     let capacity = status
         .and_then(|status| status.capacity.as_ref()?.get("storage").cloned())
@@ -274,11 +281,12 @@ async fn expand_claim(
     }
 
     if requested_size(claim).as_deref().and_then(size_bytes) != desired_bytes {
-        return request_size(api, claim, step).await;
+        return request_size(api, claim, expansion).await;
     }
 
-    // The new size has been requested. If only the file system remains to be expanded and no pod
-    // has mounted the volume, there is nothing to wait for: it grows at the next mount.
+    // The new size has already been requested. If only the file system remains to be expanded and
+    // no pod has mounted the volume, there is nothing to wait for: the file system grows at the
+    // next mount.
     let conditions = status
         .and_then(|status| status.conditions.as_deref())
         .unwrap_or_default();
@@ -299,21 +307,23 @@ async fn expand_claim(
     let current_size = capacity.as_deref().unwrap_or("less");
     Ok(VolumeExpansionState::Growing(format!(
         "{name} has {current_size} of {}{detail}",
-        step.to
+        expansion.to
     )))
 }
 
-/// Sets the requested size of a claim to that of `step`. Returns `Refused` if Kubernetes does not
-/// allow that, and otherwise `Growing`.
+/// Sets the requested size of a claim to `expansion.to`. Returns `Refused` if Kubernetes does not
+/// allow the change, and otherwise `Growing`.
 async fn request_size(
     api: &Api<PersistentVolumeClaim>,
     claim: &PersistentVolumeClaim,
-    step: &VolumeExpansion,
+    expansion: &VolumeExpansion,
 ) -> Result<VolumeExpansionState, Error> {
     let name = claim.name_any();
+
+    // With the UID, the patch cannot change a newer claim that has the same name.
     let patch = json!({
         "metadata": {"uid": claim.uid()},
-        "spec": {"resources": {"requests": {"storage": step.to}}},
+        "spec": {"resources": {"requests": {"storage": expansion.to}}},
     });
 
     let result = api
@@ -329,7 +339,7 @@ async fn request_size(
                 reason: RefusalReason::VolumeNotGrown,
                 message: format!(
                     "storage.size: {name} cannot grow to {}: {}; it stays at {} until storage.size has a value that Kubernetes accepts",
-                    step.to, detail.message, step.from
+                    expansion.to, detail.message, expansion.from
                 ),
             }));
         }
@@ -338,24 +348,25 @@ async fn request_size(
 
     Ok(VolumeExpansionState::Growing(format!(
         "{name} is growing to {}",
-        step.to
+        expansion.to
     )))
 }
 
-/// Recreates a StatefulSet with new claim templates. Its pods and volumes are kept.
+/// Recreates a StatefulSet from `desired_set`, with the claim templates of `expansion`. Its pods
+/// and volumes are kept.
 async fn recreate_stateful_set(
     context: &ReconcileContext,
     cluster: &RocketCluster,
-    set: &StatefulSet,
-    step: &VolumeExpansion,
+    desired_set: &StatefulSet,
+    expansion: &VolumeExpansion,
 ) -> Result<(), Error> {
-    let name = &step.stateful_set;
+    let name = &expansion.stateful_set;
     let api = api::<StatefulSet>(context, cluster);
 
     // Delete the StatefulSet, but orphan its pods. The new StatefulSet adopts them.
     let without_pods = DeleteParams {
         preconditions: Some(Preconditions {
-            uid: Some(step.uid.clone()),
+            uid: Some(expansion.uid.clone()),
             resource_version: None,
         }),
         ..DeleteParams::orphan()
@@ -375,22 +386,22 @@ async fn recreate_stateful_set(
             .get_metadata_opt(name)
             .await
             .during(|| format!("read StatefulSet {name}"))?;
-        if live_set.is_none_or(|meta| meta.uid().as_ref() != Some(&step.uid)) {
+        if live_set.is_none_or(|meta| meta.uid().as_ref() != Some(&expansion.uid)) {
             break;
         }
         tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
     }
 
-    let mut set = set.clone();
+    let mut set = desired_set.clone();
     if let Some(spec) = &mut set.spec {
-        spec.volume_claim_templates = Some(step.claims.clone());
+        spec.volume_claim_templates = Some(expansion.claims.clone());
     }
     let params = PatchParams::apply(FIELD_MANAGER).force();
     api.patch(name, &params, &Patch::Apply(&set))
         .await
         .during(|| format!("recreate StatefulSet {name}"))?;
 
-    let (reason, note) = if step.changes_class {
+    let (reason, note) = if expansion.changes_class {
         (
             "StorageClassChanged",
             format!("new volumes of {name} get the storage class of its pool"),
@@ -398,7 +409,7 @@ async fn recreate_stateful_set(
     } else {
         (
             "VolumesGrown",
-            format!("the volumes of {name} now have a size of {}", step.to),
+            format!("the volumes of {name} now have a size of {}", expansion.to),
         )
     };
     tracing::info!(namespace = cluster.namespace(), note, "new claim template");
@@ -410,17 +421,17 @@ async fn recreate_stateful_set(
 }
 
 /// Replaces the volume of each broker whose disk is gone, provided that another broker is the
-/// master of its group. The new broker copies everything from that master.
+/// master of its group. The broker then copies everything from that master to its new volume.
 pub(super) async fn replace_lost(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
 ) -> Result<(), Error> {
-    // The status lists what the cluster waits for. Only a pod that has been awaited for some time,
-    // and is missing or has no IP, may be stuck on a lost volume.
+    // `status.waiting` lists the pods that the operator waits for. A pod may be stuck on a lost
+    // volume only if that wait has lasted some time, and the pod is missing or has no IP.
     let now = super::status::now().0.as_second();
-    let awaited_pods: Vec<&str> = cluster
+    let long_awaited_pods: Vec<&str> = cluster
         .status
         .iter()
         .flat_map(|status| &status.waiting)
@@ -431,12 +442,13 @@ pub(super) async fn replace_lost(
     for desired in desired_pods(&plan.cluster) {
         let pod = observed.pod(&desired.pod);
         let is_stuck =
-            awaited_pods.contains(&desired.pod.as_str()) && pod.is_none_or(|p| p.ip.is_none());
+            long_awaited_pods.contains(&desired.pod.as_str()) && pod.is_none_or(|p| p.ip.is_none());
         if desired.component != ClusterComponent::Broker || !is_stuck {
             continue;
         }
 
-        // An empty volume is safe only if a running master has the data.
+        // Giving the broker an empty volume is safe only if another broker is a running master, and
+        // so has the data.
         let group = ObservedBrokerGroup::observe(&plan.cluster, observed, desired.group);
         let has_other_master = group.master.as_ref().is_some_and(|master| {
             let is_running = observed
@@ -452,19 +464,19 @@ pub(super) async fn replace_lost(
 }
 
 /// Deletes a broker's claim and pod if Kubernetes reports that the claim has lost its volume. The
-/// StatefulSet then recreates both.
+/// StatefulSet then recreates the claim and the pod.
 async fn replace_if_lost(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     pod_name: &str,
     observed: &ObservedCluster,
 ) -> Result<(), Error> {
-    let name = format!("{CLAIM}-{pod_name}");
-    let claims = api::<PersistentVolumeClaim>(context, cluster);
-    let Some(claim) = claims
-        .get_opt(&name)
+    let claim_name = format!("{CLAIM}-{pod_name}");
+    let claim_api = api::<PersistentVolumeClaim>(context, cluster);
+    let Some(claim) = claim_api
+        .get_opt(&claim_name)
         .await
-        .during(|| format!("read {name}"))?
+        .during(|| format!("read {claim_name}"))?
     else {
         return Ok(());
     };
@@ -476,10 +488,10 @@ async fn replace_if_lost(
         return Ok(());
     }
 
-    remove(&claims, &name, claim.uid()).await?;
+    remove(&claim_api, &claim_name, claim.uid()).await?;
     if let Some(pod) = observed.pod(pod_name) {
-        let pods = api::<Pod>(context, cluster);
-        remove(&pods, &pod.name, Some(pod.uid.clone())).await?;
+        let pod_api = api::<Pod>(context, cluster);
+        remove(&pod_api, &pod.name, Some(pod.uid.clone())).await?;
     }
 
     let note = format!(

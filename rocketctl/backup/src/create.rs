@@ -167,13 +167,15 @@ impl BackupSourceStore {
     /// Makes one attempt at a backup, reusing the objects of the last backup where possible.
     ///
     /// No new backup is written if nothing has changed, or if the store lags behind the last
-    /// backup. The outcome then describes the last backup. Returns `None` if retention deleted a
-    /// log file before it was read, so that the caller must try again.
+    /// backup. The outcome then describes the last backup.
+    ///
+    /// Returns `None` if the broker's retention deleted a log file before the file was read. The
+    /// caller must then try again.
     ///
     /// # Errors
     ///
-    /// Besides I/O errors, returns [`BackupError::OtherLog`] if the repository has the backups of
-    /// another log.
+    /// Besides I/O errors, returns [`BackupError::OtherLog`] if the backups in the repository were
+    /// made from a different commit log than this store's.
     async fn attempt(
         &mut self,
         repository: &BackupRepository,
@@ -181,63 +183,67 @@ impl BackupSourceStore {
     ) -> Result<Option<BackupCreateOutcome>, BackupError> {
         let root = self.root.clone();
         let commit_log = self.commit_log_dir.clone();
-        // Read the small files before the extent of the log, so that the saved log contains every
-        // message that their consumer offsets point to.
-        let (log, files, extent) = blocking(move || {
+        // Read the store's metadata files first, and then the extent of the log. In this order, the
+        // saved log contains every message that the saved consumer offsets point to.
+        let (log, metadata_files, extent) = blocking(move || {
             let log = ReadOnlyCommitLog::open(&root, commit_log.as_deref())?;
-            let (files, extent) = read_store_state(&root, &log)?;
-            Ok::<_, BackupError>((log, files, extent))
+            let (metadata_files, extent) = read_store_state(&root, &log)?;
+            Ok::<_, BackupError>((log, metadata_files, extent))
         })
         .await?;
 
         let empty_manifest = BackupManifest::default();
-        let last = self
+        let last_manifest = self
             .last_backup
             .as_ref()
             .map_or(&empty_manifest, |(_, manifest)| manifest);
-        let mut next = BackupManifest {
+        let mut new_manifest = BackupManifest {
             version: VERSION,
             dledger: log.is_dledger(),
-            // Backups are ordered by time, so the new one must be later than the last one even if
-            // the clock was set back.
-            time: now_ms.max(last.time + 1),
+            // Backups are ordered by time, so the new backup must be later than the last backup,
+            // even if the clock was set back.
+            time: now_ms.max(last_manifest.time + 1),
             ..BackupManifest::default()
         };
 
-        // Decide how many parts of the last backup's log are still valid, and which range retention
-        // deleted before it could be saved.
-        let continuity = compare_logs(repository, &log, &extent, last).await?;
+        // A backup saves the log in parts. Count the parts of the last backup that still match the
+        // store's log. Also find the range, if any, that retention deleted before it could be
+        // saved.
+        let continuity = compare_logs(repository, &log, &extent, last_manifest).await?;
         let (valid_part_count, expired_unsaved_range) = match continuity {
             BackupLogContinuity::Continues(part_count) => (part_count, None),
             BackupLogContinuity::StoreLags => {
                 self.last_backup_by_this_process = None;
                 return Ok(Some(BackupCreateOutcome {
-                    time_ms: last.time,
+                    time_ms: last_manifest.time,
                     uploaded_bytes: 0,
-                    saved_phy_offsets: last.start()..last.end_phy_offset,
+                    saved_phy_offsets: last_manifest.start()..last_manifest.end_phy_offset,
                     expired_unsaved_phy_offsets: None,
                     lagging_store_end_phy_offset: Some(extent.range.end),
                 }));
             }
-            // The two logs can no longer be compared. Assume that they are the same log if
-            // this process made the last backup, or if no store was rejected since then.
+            // Retention has deleted everything that was saved, so the saved log and the store's log
+            // cannot be compared. Assume that they are the same log if this process made the last
+            // backup, or if no conflict was recorded since that backup (see the last arm).
             BackupLogContinuity::SavedLogExpired
-                if self.wrote_newest() || !repository.has_conflict(last).await? =>
+                if self.wrote_newest() || !repository.has_conflict(last_manifest).await? =>
             {
-                let gap = last.end_phy_offset..extent.range.start;
+                let gap = last_manifest.end_phy_offset..extent.range.start;
                 (0, (!gap.is_empty()).then_some(gap))
             }
-            // It is the same log, but it was truncated within the first saved part.
+            // The store has the same log as the backup, but was truncated within the first saved
+            // part.
             BackupLogContinuity::Diverged
-                if has_same_start(repository, &log, &extent, last).await? =>
+                if has_same_start(repository, &log, &extent, last_manifest).await? =>
             {
                 (0, None)
             }
-            // The store has another log. Record the conflict, so that the store is still
-            // rejected when retention has made a comparison impossible.
+            // The store has a different log than the backup. Record this conflict in the
+            // repository, so that the store is still rejected after retention has made a comparison
+            // impossible.
             BackupLogContinuity::SavedLogExpired | BackupLogContinuity::Diverged => {
                 self.last_backup_by_this_process = None;
-                repository.mark_conflict(last).await?;
+                repository.mark_conflict(last_manifest).await?;
                 return Err(BackupError::OtherLog {
                     url: repository.url(),
                     path: self.root.clone(),
@@ -245,45 +251,58 @@ impl BackupSourceStore {
             }
         };
 
-        // If saved parts are dropped as invalid, the log has a gap or was truncated, and a new
-        // continuous series of backups begins with this one.
-        next.continuous_since = if valid_part_count < last.log.len() {
-            next.time
+        // If some saved parts are no longer valid, the log has a gap or was truncated. The new
+        // backup then begins a new series of continuous backups.
+        new_manifest.continuous_since = if valid_part_count < last_manifest.log.len() {
+            new_manifest.time
         } else {
-            last.continuous_since
+            last_manifest.continuous_since
         };
 
-        // Upload the small files that have changed or are missing from the repository.
+        // Upload the metadata files that have changed or are missing from the repository. The
+        // repository is checked for missing objects on the first backup, and then periodically.
         let is_object_check_due = self.last_backup_by_this_process.is_none()
             || now_ms.abs_diff(self.last_object_reupload_ms) >= CHECK_INTERVAL_MS;
         let missing_objects = if is_object_check_due {
-            find_missing_objects(repository, last).await?
+            find_missing_objects(repository, last_manifest).await?
         } else {
             BTreeSet::new()
         };
-        let mut uploaded_bytes =
-            upload_files(repository, files, last, &missing_objects, &mut next).await?;
+        let mut uploaded_bytes = upload_files(
+            repository,
+            metadata_files,
+            last_manifest,
+            &missing_objects,
+            &mut new_manifest,
+        )
+        .await?;
 
-        // Reuse the valid parts that retention has not deleted from the store, except for small
-        // trailing parts, which `new_parts` merges into the new ranges. Upload a reused part again
-        // if its object is missing from the repository.
+        // Reuse the valid parts whose range the store still has. Small parts at the end are not
+        // reused: `new_parts` merges them into the ranges to upload.
         let segment_size = extent.segment_size;
         let store_range = &extent.range;
-        let valid_parts = &last.log[..valid_part_count];
+        let valid_parts = &last_manifest.log[..valid_part_count];
         let expired_count =
             valid_parts.partition_point(|part| part.range().end <= store_range.start);
         let live_parts = &valid_parts[expired_count..];
-        let (reused_count, new_ranges) = new_parts(
+        let (reused_count, ranges_to_upload) = new_parts(
             live_parts,
             store_range.start,
             store_range.end,
             segment_size,
             MAX_PART,
         );
-        next.log = live_parts[..reused_count].to_vec();
-        let Some(reuploaded_bytes) =
-            reupload_missing_parts(repository, &log, segment_size, &missing_objects, &mut next)
-                .await?
+        new_manifest.log = live_parts[..reused_count].to_vec();
+
+        // If a reused part is missing from the repository, upload that part again.
+        let Some(reuploaded_bytes) = reupload_missing_parts(
+            repository,
+            &log,
+            segment_size,
+            &missing_objects,
+            &mut new_manifest,
+        )
+        .await?
         else {
             return Ok(None);
         };
@@ -293,26 +312,36 @@ impl BackupSourceStore {
         }
 
         // Upload the rest of the log.
-        let Some(parts) =
-            upload_parts(repository, &log, segment_size, new_ranges, next.time).await?
+        let Some(parts) = upload_parts(
+            repository,
+            &log,
+            segment_size,
+            ranges_to_upload,
+            new_manifest.time,
+        )
+        .await?
         else {
             return Ok(None);
         };
         uploaded_bytes += parts.iter().map(|part| part.object.length).sum::<u64>();
-        next.log.extend(parts);
-        next.segment_size = segment_size;
-        next.end_phy_offset = next
+        new_manifest.log.extend(parts);
+        new_manifest.segment_size = segment_size;
+        new_manifest.end_phy_offset = new_manifest
             .log
             .last()
             .map_or(store_range.start, |part| part.range().end);
 
         // The next backup uses the checksum of the tail to recognize this log.
-        let tail_range = tail(next.start(), next.end_phy_offset, segment_size);
+        let tail_range = tail(
+            new_manifest.start(),
+            new_manifest.end_phy_offset,
+            segment_size,
+        );
         let Some(tail_bytes) = blocking(move || log.read(segment_size.max(1), tail_range)).await?
         else {
             return Ok(None);
         };
-        next.tail_checksum = checksum(&normalized(&tail_bytes, next.dledger));
+        new_manifest.tail_checksum = checksum(&normalized(&tail_bytes, new_manifest.dledger));
 
         let outcome_of = |manifest: &BackupManifest, uploaded_bytes| BackupCreateOutcome {
             time_ms: manifest.time,
@@ -322,27 +351,27 @@ impl BackupSourceStore {
             lagging_store_end_phy_offset: None,
         };
 
-        // If only the time differs, nothing has changed: write no manifest, and let the last backup
-        // remain the newest.
-        let next_at_last_time = BackupManifest {
-            time: last.time,
-            ..next.clone()
+        // If the new manifest differs from the last manifest only in its time, nothing has changed.
+        // Write no manifest then, so that the last backup remains the newest.
+        let new_manifest_with_last_time = BackupManifest {
+            time: last_manifest.time,
+            ..new_manifest.clone()
         };
-        if next_at_last_time == *last {
-            let outcome = outcome_of(last, uploaded_bytes);
+        if new_manifest_with_last_time == *last_manifest {
+            let outcome = outcome_of(last_manifest, uploaded_bytes);
             self.last_backup_by_this_process =
                 self.last_backup.as_ref().map(|(name, _)| name.clone());
             return Ok(Some(outcome));
         }
 
         // The manifest is written last, so that the backup is either complete or does not exist.
-        let (name, bytes) = next.encode().map_err(BackupError::Encode)?;
+        let (name, bytes) = new_manifest.encode().map_err(BackupError::Encode)?;
         uploaded_bytes += bytes.len() as u64;
         repository.put(&name, bytes).await?;
 
-        let outcome = outcome_of(&next, uploaded_bytes);
+        let outcome = outcome_of(&new_manifest, uploaded_bytes);
         self.last_backup_by_this_process = Some(name.clone());
-        self.last_backup = Some((name, next));
+        self.last_backup = Some((name, new_manifest));
         Ok(Some(outcome))
     }
 }
@@ -375,23 +404,24 @@ async fn upload_files(
     Ok(uploaded_bytes)
 }
 
-/// Uploads again the log parts of `next` that are among `missing_objects`.
+/// Uploads again the log parts that `manifest` lists but the repository has lost. `missing_objects`
+/// has the names of the lost objects.
 ///
 /// Returns the number of uploaded bytes, or `None` if a log file was deleted in the meantime.
 ///
 /// # Errors
 ///
-/// Fails if the store now has other bytes in the range of a missing part, unless it is the log of a
-/// dledger group.
+/// Fails if the store's bytes in the range of a lost part differ from the bytes that were saved.
+/// For the log of a dledger group, such a difference is not an error.
 async fn reupload_missing_parts(
     repository: &BackupRepository,
     log: &ReadOnlyCommitLog,
     segment_size: u64,
     missing_objects: &BTreeSet<String>,
-    next: &mut BackupManifest,
+    manifest: &mut BackupManifest,
 ) -> Result<Option<u64>, BackupError> {
     let mut uploaded_bytes = 0;
-    for part in &mut next.log {
+    for part in &mut manifest.log {
         let name = part.name();
         if !missing_objects.contains(&name) {
             continue;
@@ -403,13 +433,13 @@ async fn reupload_missing_parts(
             return Ok(None);
         };
         if !part.object.matches_content(&bytes) {
-            if !next.dledger {
+            if !manifest.dledger {
                 return Err(repository.damaged(&name, BackupObjectDamage::Irreplaceable));
             }
-            // Committed entries of a dledger log never change, except that a restore rewrites their
-            // headers. So the part was saved before a restore. Save the current bytes as a new
-            // object.
-            part.object = BackupObjectDescriptor::of(next.time, &bytes);
+            // Committed entries of a dledger log change only when a restore rewrites their headers.
+            // The difference therefore means that the part was saved before a restore. Save the
+            // current bytes as a new object.
+            part.object = BackupObjectDescriptor::of(manifest.time, &bytes);
         }
 
         uploaded_bytes += part.object.length;
@@ -470,26 +500,29 @@ async fn compare_logs(
     blocking(move || check_continuity(&log, &extent, &last)).await
 }
 
-/// Whether the store's log is a proper prefix of the saved log: it ends earlier, and its last bytes
-/// equal the saved bytes at the same position. An empty log that ends earlier also counts as a
-/// prefix.
+/// Whether the store's `log` is a proper prefix of the log in `last_backup`. That is the case if the
+/// store's log ends earlier, and its last bytes equal the saved bytes at the same position. An
+/// empty log that ends earlier also counts as a prefix.
+///
+/// `extent` describes the durable range of the store's log.
 async fn is_prefix_of_backup(
     repository: &BackupRepository,
     log: &ReadOnlyCommitLog,
     extent: &DurableCommitLogRange,
-    last: &BackupManifest,
+    last_backup: &BackupManifest,
 ) -> Result<bool, BackupError> {
-    let segment_size = last.segment_size;
+    let segment_size = last_backup.segment_size;
     let store_end = extent.range.end;
-    if store_end >= last.end_phy_offset {
+    if store_end >= last_backup.end_phy_offset {
         return Ok(false);
     }
     if extent.range.is_empty() {
         return Ok(true);
     }
 
-    // Find the saved part with the store's last byte. Without it, there is nothing to compare.
-    let Some(part) = last
+    // A backup saves the log in parts. Find the part that covers the position of the store's last
+    // byte. Without that part, there is nothing to compare.
+    let Some(part) = last_backup
         .log
         .iter()
         .find(|part| part.range().contains(&(store_end - 1)))
@@ -506,13 +539,15 @@ async fn is_prefix_of_backup(
         store_end,
         segment_size,
     );
-    let object_range =
+    let range_in_part =
         store_range.start - part.start_phy_offset..store_range.end - part.start_phy_offset;
-    let saved_bytes = repository.get_range(&part.name(), object_range).await?;
+    let saved_bytes = repository.get_range(&part.name(), range_in_part).await?;
     let log = log.clone();
-    let bytes = blocking(move || log.read(segment_size, store_range)).await?;
-    Ok(bytes.map(|bytes| normalized(&bytes, last.dledger))
-        == Some(normalized(&saved_bytes, last.dledger)))
+    let store_bytes = blocking(move || log.read(segment_size, store_range)).await?;
+    Ok(
+        store_bytes.map(|store_bytes| normalized(&store_bytes, last_backup.dledger))
+            == Some(normalized(&saved_bytes, last_backup.dledger)),
+    )
 }
 
 /// Whether the store has the same record header as the last backup at the start of the first part
@@ -547,40 +582,46 @@ async fn has_same_start(
     Ok(bytes.is_some_and(|bytes| saved_bytes == bytes))
 }
 
-/// Compares the bytes of the saved log with the store's log, to find how many saved parts are still
-/// valid. The caller has already ruled out [`BackupLogContinuity::StoreLags`].
+/// Compares the log in `last_backup` with the store's `log`, to find how many saved parts are still
+/// valid. `extent` describes the durable range of the store's log. The caller has already ruled out
+/// [`BackupLogContinuity::StoreLags`].
 fn check_continuity(
     log: &ReadOnlyCommitLog,
     extent: &DurableCommitLogRange,
-    last: &BackupManifest,
+    last_backup: &BackupManifest,
 ) -> Result<BackupLogContinuity, BackupError> {
-    if last.log.is_empty() {
+    if last_backup.log.is_empty() {
         return Ok(BackupLogContinuity::Continues(0));
     }
-    let segment_size = last.segment_size;
+    let segment_size = last_backup.segment_size;
     if extent.segment_size != segment_size {
         return Ok(BackupLogContinuity::Diverged);
     }
 
-    // Usually the store still has the tail of the saved log unchanged, and then all parts are
-    // valid. `read` returns `None` if the store does not have the file.
-    match log.read(
+    // Usually the store still has the last bytes of the saved log unchanged, and then all parts are
+    // valid. `read` returns `None` if the store does not have the log file with these bytes.
+    let saved_tail = tail(
+        last_backup.start(),
+        last_backup.end_phy_offset,
         segment_size,
-        tail(last.start(), last.end_phy_offset, segment_size),
-    )? {
-        Some(bytes) if checksum(&normalized(&bytes, last.dledger)) == last.tail_checksum => {
-            return Ok(BackupLogContinuity::Continues(last.log.len()));
+    );
+    match log.read(segment_size, saved_tail)? {
+        Some(bytes)
+            if checksum(&normalized(&bytes, last_backup.dledger)) == last_backup.tail_checksum =>
+        {
+            return Ok(BackupLogContinuity::Continues(last_backup.log.len()));
         }
-        None if extent.range.start >= last.end_phy_offset => {
+        None if extent.range.start >= last_backup.end_phy_offset => {
             return Ok(BackupLogContinuity::SavedLogExpired);
         }
         _ => {}
     }
 
-    // The tail differs, so the log may have been truncated, for example on a slave that had more
-    // messages than its new master. Search backwards for the last part that is unchanged, and stop
-    // at the first file that the store does not have.
-    for (index, part) in last.log.iter().enumerate().rev() {
+    // The saved tail is different or missing in the store, so the store's log may have been
+    // truncated. That happens, for example, on a slave that had more messages than its new master.
+    // Search backwards for the last unchanged part, and stop at the first log file that the store
+    // does not have.
+    for (index, part) in last_backup.log.iter().enumerate().rev() {
         match log.read(segment_size, part.range())? {
             Some(bytes) if part.object.matches_content(&bytes) => {
                 return Ok(BackupLogContinuity::Continues(index + 1));

@@ -308,8 +308,8 @@ impl BackupRepository {
         }
     }
 
-    /// Returns the sorted names of all objects below a directory. If `after` is given, only names
-    /// that sort after it are returned.
+    /// Returns the sorted names of all objects below `directory`. The names are relative to
+    /// `self.directory`. If `after` is given, only names that sort after `after` are returned.
     pub(crate) async fn list(
         &self,
         directory: &str,

@@ -43,12 +43,15 @@ fn end_of_full_part(position: u64, segment_size: u64, max_part: u64) -> u64 {
     file_start + (offset_in_file - offset_in_file % max_part + max_part).min(segment_size)
 }
 
-/// Decides what to upload of a log that spans `start..end`. Returns how many of the leading
-/// `saved_parts` are kept, and the ranges to upload after them.
+/// Decides which bytes to upload of a commit log that spans `start..end`. A backup stores the log
+/// in parts of at most `max_part` bytes, and `saved_parts` are the parts that it already has.
 ///
-/// A trailing part that is not full is uploaded again together with the new bytes, if the new bytes
-/// fill it or are more than half as long as the part. So there are never many small parts, and a
-/// full part is never uploaded again.
+/// Returns how many of the first `saved_parts` are kept, and the log ranges of the new parts that
+/// follow them.
+///
+/// The last saved part may not be full. It is merged with the new bytes and uploaded again in two
+/// cases: the new bytes fill it, or they are more than half as long as it. Merging keeps the number
+/// of small parts low. A full part is never uploaded again.
 pub fn new_parts(
     saved_parts: &[BackupCommitLogPart],
     start: u64,
@@ -62,21 +65,22 @@ pub fn new_parts(
         return (kept_count, Vec::new());
     }
 
-    // Merge trailing parts into the bytes to upload, which are `position..end`.
-    while let Some(last) = saved_parts[..kept_count].last() {
-        let full_part_end = end_of_full_part(last.start_phy_offset, segment_size, max_part);
+    // The bytes to upload are `position..end`. Each saved part that is merged moves `position` back
+    // to the start of that part.
+    while let Some(last_part) = saved_parts[..kept_count].last() {
+        let full_part_end = end_of_full_part(last_part.start_phy_offset, segment_size, max_part);
         let is_full = position >= full_part_end;
         if is_full {
             break;
         }
 
         let new_bytes_fill_part = end >= full_part_end;
-        let should_merge = new_bytes_fill_part || 2 * (end - position) > last.object.length;
+        let should_merge = new_bytes_fill_part || 2 * (end - position) > last_part.object.length;
         if !should_merge {
             break;
         }
 
-        position = last.start_phy_offset;
+        position = last_part.start_phy_offset;
         kept_count -= 1;
     }
 

@@ -20,17 +20,18 @@ pub async fn prune(
     prune_from(repository, 0, since_ms, now_ms).await
 }
 
-/// Deletes the backups that no restore to `since_ms` or later needs, and the objects that only they
-/// use. A named backup remains until its name expires.
+/// Deletes every backup that is not needed for a restore to `since_ms` or a later time. Also
+/// deletes the objects that only these backups use. A named backup remains until its name expires.
 ///
-/// Unlike [`prune`], this never deletes backups and objects from before `first_ms`.
+/// Unlike [`prune`], this function leaves all backups and objects from before `first_ms` untouched.
 pub(crate) async fn prune_from(
     repository: &BackupRepository,
     first_ms: i64,
     since_ms: i64,
     now_ms: i64,
 ) -> Result<BackupPruneSummary, BackupError> {
-    // Remove expired names. The other names protect their manifests.
+    // Remove the backup names that have expired, and collect the manifests of the backups that
+    // still have a name.
     let mut named_manifests = BTreeSet::new();
     for name in repository.names().await? {
         let Some(backup) = repository.named(&name).await? else {
@@ -54,19 +55,20 @@ pub(crate) async fn prune_from(
     let Some((oldest_index, _)) = plan::choose(&times, Some(since_ms)) else {
         return Ok(BackupPruneSummary::default());
     };
-    let oldest_manifest = repository.manifest(&manifest_names[oldest_index]).await?;
+    let oldest_needed = repository.manifest(&manifest_names[oldest_index]).await?;
 
-    // Of the backups before that one, only the named ones are kept.
-    let (kept_names, expired_names): (Vec<&String>, Vec<&String>) = manifest_names[..oldest_index]
+    // Of the backups that are older than `oldest_needed`, keep only the named ones.
+    let (manifests_to_keep, manifests_to_delete): (Vec<&String>, Vec<&String>) = manifest_names
+        [..oldest_index]
         .iter()
         .partition(|name| named_manifests.contains(*name));
     let mut kept_manifests = Vec::new();
-    for name in kept_names {
+    for name in manifests_to_keep {
         kept_manifests.push(repository.manifest(name).await?);
     }
 
     // Delete the manifests first, so that no backup is left with missing objects.
-    for name in &expired_names {
+    for name in &manifests_to_delete {
         repository.delete(name).await?;
     }
 
@@ -75,7 +77,7 @@ pub(crate) async fn prune_from(
     objects.retain(|name| object_time(name) >= Some(first_ms));
     let unused = plan::unused(
         objects.iter().map(String::as_str),
-        &oldest_manifest,
+        &oldest_needed,
         &kept_manifests,
     );
     for name in &unused {
@@ -83,7 +85,7 @@ pub(crate) async fn prune_from(
     }
 
     Ok(BackupPruneSummary {
-        deleted_backup_count: expired_names.len(),
+        deleted_backup_count: manifests_to_delete.len(),
         deleted_object_count: unused.len(),
     })
 }

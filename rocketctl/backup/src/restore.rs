@@ -91,9 +91,11 @@ pub async fn sizes(
 /// Finds the backups that a restore to `point` needs, and returns their manifests as
 /// `(state, log)`.
 ///
-/// `state` provides the topics, groups and offsets, and is not newer than `point`. `log` provides
-/// the messages. It may be a later backup, because only that contains all messages up to `point`.
-/// Without a suitable later backup, both are the same.
+/// - `state` is the backup that provides the topics, groups and offsets. It is not newer than
+///   `point`.
+/// - `log` is the backup that provides the messages. It is usually a later backup, because `state`
+///   lacks the messages that were stored between its own time and `point`. If no later backup is
+///   suitable, `log` is the same backup as `state`.
 async fn find_manifests(
     repository: &BackupRepository,
     point: &RestorePoint,
@@ -112,8 +114,8 @@ async fn find_manifests(
         }
     };
 
-    let names = repository.manifests(None).await?;
-    let times: Vec<i64> = names
+    let manifest_names = repository.manifests(None).await?;
+    let times: Vec<i64> = manifest_names
         .iter()
         .filter_map(|name| BackupManifest::time_of(name))
         .collect();
@@ -126,17 +128,18 @@ async fn find_manifests(
         plan::choose(&times, at_ms).ok_or_else(|| BackupError::TooOld {
             url: repository.url(),
         })?;
-    let state_name = &names[state_index];
+    let state_name = &manifest_names[state_index];
     let state = repository.manifest(state_name).await?;
 
-    // For the log, take the newest backup up to `log_index` that continues the log of `state`. A
-    // backup with another `continuous_since` was made after a truncation or a gap, and is skipped.
-    // If there is no such backup, use the log of `state` itself.
-    let mut log_names = names[state_index + 1..=log_index.max(state_index)]
+    // For `log`, take the newest backup up to `log_index` that continues the commit log of `state`.
+    // A backup with a different `continuous_since` does not continue it, because a truncation or a
+    // gap lies between the two backups. If no later backup continues it, use `state` for the
+    // messages too.
+    let mut later_names = manifest_names[state_index + 1..=log_index.max(state_index)]
         .iter()
         .rev();
     let log = loop {
-        let Some(name) = log_names.next() else {
+        let Some(name) = later_names.next() else {
             return Ok((state.clone(), state));
         };
         let candidate = repository.manifest(name).await?;
@@ -150,9 +153,11 @@ async fn find_manifests(
         return Ok((state, log));
     }
 
-    // `log` starts after the log of `state` ends. If `state` has a name, the backups in between may
-    // have been pruned, so `state` may be much older than the requested time: fail. Otherwise the
-    // messages in the gap were never saved, and `state` is restored with its own log.
+    // Messages are missing between the end of `state` and the start of `log`. There are two cases:
+    // - `state` is a named backup. It may then have outlived later backups that were pruned, and be
+    //   much older than `point`. The restore fails.
+    // - Otherwise the missing messages were never backed up. `state` then provides the messages
+    //   too.
     for name in repository.names().await? {
         let named = repository.named(&name).await?;
         if named.is_some_and(|backup| backup.manifest == *state_name) {
@@ -172,11 +177,12 @@ pub async fn log_manifest(
     Ok(find_manifests(repository, point).await?.1)
 }
 
-/// Whether two backups are of different logs, judging by the start of the oldest segment that both
-/// have.
+/// Whether two backups were made of different commit logs. The function compares the first bytes of
+/// the oldest segment that both backups contain.
 ///
-/// Returns `None` if there is no such segment or it cannot be read: damage in one member's backup
-/// must not keep another from being restored.
+/// Returns `None` if the backups have no segment in common, or if the segment cannot be read. A
+/// read failure is not an error, because damage in one broker's backup must not prevent the restore
+/// of another broker's backup.
 async fn logs_differ(
     first: &(BackupRepository, BackupManifest),
     second: &(BackupRepository, BackupManifest),
@@ -184,15 +190,15 @@ async fn logs_differ(
     let (first_repository, first_manifest) = first;
     let (second_repository, second_manifest) = second;
 
-    let start = first_manifest.start().max(second_manifest.start());
+    let common_start = first_manifest.start().max(second_manifest.start());
     let first_part = first_manifest
         .log
         .iter()
-        .find(|part| part.start_phy_offset == start)?;
+        .find(|part| part.start_phy_offset == common_start)?;
     let second_part = second_manifest
         .log
         .iter()
-        .find(|part| part.start_phy_offset == start)?;
+        .find(|part| part.start_phy_offset == common_start)?;
 
     let is_dledger = first_manifest.dledger;
     let head_bytes = if is_dledger {
@@ -232,44 +238,48 @@ async fn users_version(
     Ok(table["dataVersion"]["counter"].as_i64().unwrap_or(0))
 }
 
-/// Chooses the most complete of the backups of all brokers of one group (see
-/// [`plan::most_complete`]). `members` has the repository of each broker. Returns `None` if
-/// `members` is empty.
+/// Compares the backups of the brokers of one group, and returns the repository with the most
+/// complete backup (see [`plan::most_complete`]). `members` has the repository of each broker.
+/// Returns `None` if `members` is empty.
 ///
 /// # Errors
 ///
-/// Fails if no member has a backup for `point`, if a repository cannot be read, or if the chosen
-/// backup is of another log than one of the others.
+/// Fails if no member has a backup for `point`, or if a repository cannot be read. Also fails if
+/// the chosen backup and another member's backup were made of different commit logs.
 pub async fn most_complete(
     members: impl IntoIterator<Item = BackupRepository>,
     point: &RestorePoint,
 ) -> Result<Option<BackupRepository>, BackupError> {
     let mut backups = Vec::new();
-    let mut candidates = Vec::new();
+    let mut freshness_of_backups = Vec::new();
     let mut absence_error = None;
     for member in members {
         match find_manifests(&member, point).await {
             Ok((state, log)) => {
-                candidates.push(plan::RestoreCandidateFreshness {
+                freshness_of_backups.push(plan::RestoreCandidateFreshness {
                     end_phy_offset: log.end_phy_offset,
                     users_file_version: users_version(&member, &state).await?,
                     consumer_offsets_time_ms: state.time,
                 });
                 backups.push((member, log));
             }
-            // Skip a member without a backup for `point`: it joined later, or was not asked to make
-            // the named backup. The error is returned only if no member has a backup.
+            // Skip a member that has no backup for `point`. The member may have joined the group
+            // later, or may not have taken part in the named backup. Keep the error, in case no
+            // member has a backup.
             Err(error) if error.is_absence() => absence_error = Some(error),
             Err(error) => return Err(error),
         }
     }
 
-    let Some(best_index) = plan::most_complete(&candidates) else {
-        return absence_error.map_or(Ok(None), Err);
+    let Some(best_index) = plan::most_complete(&freshness_of_backups) else {
+        return match absence_error {
+            Some(error) => Err(error),
+            None => Ok(None),
+        };
     };
 
-    // `most_complete` has compared log positions, which only makes sense if all backups are of the
-    // same log. Check that they are.
+    // `plan::most_complete` has compared log positions, which makes sense only if all backups were
+    // made of the same commit log. Check that they were.
     let best = backups.swap_remove(best_index);
     for other in &backups {
         if logs_differ(&best, other).await == Some(true) {
@@ -288,16 +298,15 @@ pub async fn verify(
     repository: &BackupRepository,
     point: impl Into<RestorePoint>,
 ) -> Result<BackupVerifySummary, BackupError> {
+    // A restore uses up to two backups: `state` for topics, groups and offsets, and `log` for messages.
     let (state, log) = find_manifests(repository, &point.into()).await?;
 
-    let files = state
+    let state_files = state
         .files
         .iter()
         .filter_map(|(path, object)| Some((plan::file_name(&state, path)?, object)));
 
-    // A restore also reads the topics and groups of the log's backup, if that is not the backup of
-    // the state.
-    // A restore also reads the metadata of the log's backup, if that is another one.
+    // If `log` is a later backup than `state`, a restore also reads the topics and groups of `log`.
     let newer_paths: &[(&str, &str)] = if log.time == state.time {
         &[]
     } else {
@@ -306,17 +315,16 @@ pub async fn verify(
     let newer_files = newer_paths
         .iter()
         .filter_map(|(path, _)| Some((plan::file_name(&log, path)?, log.files.get(*path)?)));
-    let parts = log.log.iter().map(|part| (part.name(), &part.object));
+    let log_parts = log.log.iter().map(|part| (part.name(), &part.object));
 
-    // Each check yields the number of intact bytes, and the fault if there is one.
-    let checks =
-        futures::stream::iter(files.chain(newer_files).chain(parts)).map(async |(name, object)| {
-            match repository.read(&name, object).await {
-                Ok(_) => Ok((object.length, None)),
-                Err(fault @ BackupError::Damaged { .. }) => Ok((0, Some(fault.to_string()))),
-                Err(error) => Err(error),
-            }
-        });
+    // Each check yields a pair: the number of intact bytes, and the fault if the object is damaged.
+    let checks = futures::stream::iter(state_files.chain(newer_files).chain(log_parts)).map(
+        async |(name, object)| match repository.read(&name, object).await {
+            Ok(_) => Ok((object.length, None)),
+            Err(fault @ BackupError::Damaged { .. }) => Ok((0, Some(fault.to_string()))),
+            Err(error) => Err(error),
+        },
+    );
     let results: Vec<_> = checks.buffered(CONCURRENT_TRANSFERS).try_collect().await?;
 
     Ok(BackupVerifySummary {
@@ -326,8 +334,8 @@ pub async fn verify(
     })
 }
 
-/// Restores the store of a broker into the empty directory `to`. If the restore fails, no broker
-/// can start with what it leaves behind, and another call starts over.
+/// Restores the store of a broker into the empty directory `to`. A failed restore leaves nothing
+/// behind that a broker could start from, and the next call starts over.
 ///
 /// To restore the backup of a dledger group, pass the id of a member of the new group
 /// (`dLegerSelfId`) as `member`. Every member can be restored, even from different backups of the
@@ -343,10 +351,13 @@ pub async fn restore(
         RestorePoint::Time(time) => Some(time),
         RestorePoint::Newest | RestorePoint::Name(_) => None,
     };
+
+    // `state` is the backup that provides topics, groups and offsets. `log` is the backup that provides
+    // the messages, and may be a later one.
     let (state, log) = find_manifests(from, &point).await?;
 
-    // `member` must be given exactly for a dledger log. It becomes part of a directory name, so it
-    // must not contain a path.
+    // `member` is required for a dledger log, and forbidden for any other log. It becomes part of a
+    // directory name, so it must not contain a path separator.
     let url = || from.url();
     let log_directory = match (member, log.dledger) {
         (None, false) => "commitlog".to_owned(),
@@ -366,14 +377,15 @@ pub async fn restore(
     restored_bytes += download_log(from, &log, &log_path).await?;
 
     // Cut the log at the requested time, and prepare a dledger log for its new group.
-    let end_phy_offset = if log.log.is_empty() {
+    let log_parts = &log.log;
+    let end_phy_offset = if log_parts.is_empty() {
         log.end_phy_offset
     } else {
         finalize_log(log_path, &state, &log, at_ms).await?
     };
 
-    // Mark the download as complete by renaming its directory, and then move the content into
-    // place. If the move is interrupted, `has_store` finishes it.
+    // Mark the download as complete by renaming the staging directory. Then move the directory's
+    // content into `to`. If that move is interrupted, the next call of `has_store` finishes it.
     let complete_dir = to.join(COMPLETE_DIR);
     sync(&staging_dir)?;
     fs::rename(&staging_dir, &complete_dir).map_err(BackupError::io("move", &staging_dir))?;
@@ -516,19 +528,21 @@ fn write_file(path: &Path, bytes: &[u8]) -> Result<(), BackupError> {
     .map_err(BackupError::io("write", path))
 }
 
-/// Downloads a part of the log into its segment file, which is extended to its full size. Returns
-/// the length of the part. The file is synced later, in [`finalize_log`].
+/// Downloads one part of the backed-up commit log, and writes the part into its segment file in
+/// `directory`. The file is extended to the full segment size. Returns the length of the part.
+///
+/// The file is synced later, in [`finalize_log`].
 async fn download_part(
     repository: &BackupRepository,
     directory: &Path,
-    log: &BackupManifest,
+    manifest: &BackupManifest,
     part: &BackupCommitLogPart,
 ) -> Result<u64, BackupError> {
     let bytes = repository.read(&part.name(), &part.object).await?;
 
-    let segment_start = part.start_phy_offset - part.start_phy_offset % log.segment_size;
+    let segment_start = part.start_phy_offset - part.start_phy_offset % manifest.segment_size;
     let path = directory.join(format!("{segment_start:020}"));
-    let size = log.segment_size;
+    let segment_size = manifest.segment_size;
     let offset_in_file = part.start_phy_offset - segment_start;
 
     let task = tokio::task::spawn_blocking(move || {
@@ -539,11 +553,11 @@ async fn download_part(
             .truncate(false)
             .mode(FILE_MODE)
             .open(&path);
-        let write = |file: File| {
-            file.set_len(size)?;
+        let write_part = |file: File| {
+            file.set_len(segment_size)?;
             file.write_all_at(&bytes, offset_in_file)
         };
-        file.and_then(write)
+        file.and_then(write_part)
             .map_err(BackupError::io("write", &path))
     });
 

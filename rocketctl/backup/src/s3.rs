@@ -35,8 +35,8 @@ pub(crate) struct S3Settings {
 }
 
 impl S3Settings {
-    /// Reads the `AWS_…` environment variables, and then the files in the settings directory, which
-    /// override them.
+    /// Reads the settings from the `AWS_…` environment variables and from the files in the settings
+    /// directory. A file overrides the variable of the same name.
     pub(crate) fn read() -> Result<Self, BackupError> {
         let variables = std::env::vars_os()
             .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
@@ -46,16 +46,19 @@ impl S3Settings {
         if let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) {
             let files = read_files(Path::new(&directory));
 
-            // A mounted volume has entries of the kubelet, whose names begin with two dots. If
-            // there are no others, the Secret is missing or empty.
-            // The names of the kubelet's own entries begin with two dots.
-            let mut entries = fs::read_dir(&directory).into_iter().flatten().flatten();
-            lacks_secret =
-                entries.all(|entry| entry.file_name().to_string_lossy().starts_with(".."));
+            // The directory is a mounted Secret, in which the kubelet keeps entries of its own.
+            // Their names begin with two dots. If the directory is unreadable or has no other
+            // entries, the Secret is missing or empty.
+            let is_kubelet_entry =
+                |entry: fs::DirEntry| entry.file_name().to_string_lossy().starts_with("..");
+            lacks_secret = match fs::read_dir(&directory) {
+                Ok(entries) => entries.filter_map(Result::ok).all(is_kubelet_entry),
+                Err(_) => true,
+            };
             let files = files.map_err(BackupError::io("read", directory))?;
 
-            // A session token belongs to one access key. If the key comes from a file, drop the
-            // token of the environment.
+            // A session token belongs to one access key. If the access key comes from a file, drop
+            // the session token that came from the environment.
             if files.contains_key("AWS_ACCESS_KEY_ID") {
                 values.remove("AWS_SESSION_TOKEN");
             }
@@ -75,8 +78,8 @@ impl S3Settings {
     /// Builds a client for the bucket in `url`. It uses the access key in the settings, or else the
     /// IAM role of the machine or pod.
     pub(crate) fn client(&self, url: &str) -> object_store::Result<AmazonS3> {
-        // Ignore the error, which only means that another part of the program has installed the
-        // crypto provider already.
+        // Install the crypto provider. An error only means that another part of the program has
+        // installed one already.
         let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
 
         // Trust the private CAs of the settings, in addition to the system's certificates.
@@ -120,12 +123,18 @@ impl S3Settings {
             return Ok(client);
         }
 
-        // Without an access key, the client asks for the credentials of an IAM role. Build it again
-        // with a wrapper around its provider, so that a failure is reported as missing credentials.
-        // If the Secret is missing, the wrapper gets no provider and always fails.
-        let provider =
-            RoleCredentialProvider((!self.lacks_secret).then(|| Arc::clone(client.credentials())));
-        builder.with_credentials(Arc::new(provider)).build()
+        // Without an access key, the client asks for the credentials of an IAM role. Build the
+        // client again with a wrapper around its credential provider, so that a failure is reported
+        // as missing credentials.
+        let role_provider = if self.lacks_secret {
+            // The Secret with the settings is missing, and the IAM role must not be used instead.
+            // Without a provider, the wrapper always fails.
+            None
+        } else {
+            Some(Arc::clone(client.credentials()))
+        };
+        let wrapper = RoleCredentialProvider(role_provider);
+        builder.with_credentials(Arc::new(wrapper)).build()
     }
 }
 

@@ -168,7 +168,9 @@ impl BenchRequestTemplate {
         }
     }
 
-    /// PULL_MESSAGE (11) of up to `count` messages. [`Self::write`] fills in the queue offset.
+    /// Builds the template of a PULL_MESSAGE (11) request for up to `count` messages. `slot` is the
+    /// index of the request slot, which determines the opaque. [`Self::write`] fills in the queue
+    /// offset later.
     pub(crate) fn pull(
         topic: &str,
         queue: u32,
@@ -176,22 +178,22 @@ impl BenchRequestTemplate {
         count: u32,
         options: &PullOptions<'_>,
     ) -> Self {
-        let (kind, subscription) = match options.filter {
+        let (expression_type, subscription) = match options.filter {
             Some(expression) => ("SQL92", expression),
             None => ("TAG", "*"),
         };
-        let (wait_ms, flag) = match options.long_poll_timeout_ms {
+        let (wait_ms, sys_flag) = match options.long_poll_timeout_ms {
             0 => (0, SUBSCRIPTION),
             wait_ms => (wait_ms, SUBSCRIPTION | SUSPEND),
         };
 
         let before_offset = format!(
-            r#"{{"code":11,"extFields":{{"commitOffset":"0","consumerGroup":"bench","expressionType":"{kind}","maxMsgNums":"{count}","queueId":"{queue}","queueOffset":""#
+            r#"{{"code":11,"extFields":{{"commitOffset":"0","consumerGroup":"bench","expressionType":"{expression_type}","maxMsgNums":"{count}","queueId":"{queue}","queueOffset":""#
         );
-        // The zeros reserve 12 digits for the queue offset. Leading zeros are valid, because the
-        // number is inside a JSON string.
+        // The header is built in two parts, so that the position of the queue offset is known. The
+        // zeros reserve 12 digits for that offset. Leading zeros are valid inside a JSON string.
         let header = format!(
-            r#"{before_offset}000000000000","subVersion":"0","subscription":"{subscription}","suspendTimeoutMillis":"{wait_ms}","sysFlag":"{flag}","topic":"{topic}"}},"flag":0,"language":"JAVA","opaque":{},"serializeTypeCurrentRPC":"JSON","version":409}}"#,
+            r#"{before_offset}000000000000","subVersion":"0","subscription":"{subscription}","suspendTimeoutMillis":"{wait_ms}","sysFlag":"{sys_flag}","topic":"{topic}"}},"flag":0,"language":"JAVA","opaque":{},"serializeTypeCurrentRPC":"JSON","version":409}}"#,
             FIRST_OPAQUE + slot
         );
 
@@ -224,8 +226,9 @@ impl BenchRequestTemplate {
         }
     }
 
-    /// Builds `count` different requests, signed with `credentials`. They are sent in turn, so that
-    /// signing costs nothing during the measurement.
+    /// Builds `count` different request frames from this template, each signed with `credentials`.
+    /// The benchmark cycles through these frames, so that signing costs nothing during the
+    /// measurement.
     pub(crate) fn signed(
         mut self,
         credentials: &Credentials,
@@ -234,14 +237,16 @@ impl BenchRequestTemplate {
     ) -> serde_json::Result<Vec<Vec<u8>>> {
         (1..=count)
             .map(|counter| {
-                // Fill in the variable fields of `self.bytes`. The copy that `write` appends is not
-                // needed.
-                self.write(counter, 0, now_ms + counter, &mut Vec::new());
+                // `write` fills in the variable fields of `self.bytes`, and also appends a copy of the frame
+                // to a buffer. That copy is not needed here.
+                let pull_offset = 0;
+                self.write(counter, pull_offset, now_ms + counter, &mut Vec::new());
                 let header = self.header();
+                // Two length fields of 4 bytes each precede the header.
                 let body = self.bytes[8 + header.len()..].to_vec();
 
-                // The signature covers the fields and the body, so compute it on a command that has
-                // the same ones.
+                // `sign` takes a `RemotingCommand`, so build one with the template's ext fields and
+                // body. The signature does not cover the request code, so the code can be 0.
                 let header_json: serde_json::Value = serde_json::from_str(&header)?;
                 let mut request = RemotingCommand::request(0).with_body(body.clone());
                 for (name, value) in header_json["extFields"].as_object().into_iter().flatten() {
@@ -260,7 +265,8 @@ impl BenchRequestTemplate {
                     &format!("{fields_start}{}", signature_fields.concat()),
                     1,
                 );
-                Ok(frame(signed_header, &body).0)
+                let (signed_frame, _header_pos) = frame(signed_header, &body);
+                Ok(signed_frame)
             })
             .collect()
     }
@@ -302,13 +308,11 @@ pub(crate) fn acknowledge(
     // `<retry flag> <queue id> <start offset>`.
     let start_offsets = popped.text("startOffsetInfo").unwrap_or_default();
     let start_offset_of = |queue: u32| {
-        start_offsets
-            .split(';')
-            .map(|entry| entry.split(' ').skip(1))
-            .find_map(|mut entry| {
-                let is_this_queue = entry.next()?.parse() == Ok(queue);
-                is_this_queue.then_some(entry.next()?)
-            })
+        start_offsets.split(';').find_map(|entry| {
+            let mut parts = entry.split(' ').skip(1);
+            let (queue_id, start_offset) = (parts.next()?, parts.next()?);
+            (queue_id.parse() == Ok(queue)).then_some(start_offset)
+        })
     };
     let number = |name| popped.field(name).unwrap_or(0);
     let pop_time = number("popTime");
@@ -316,12 +320,13 @@ pub(crate) fn acknowledge(
 
     let mut rest = popped.body;
     let mut message_count = 0;
-    // A record starts with its size. The queue id is at byte 12, and the queue offset at byte 20.
-    while let Some(((size, queue), offset)) = rest
-        .first_chunk::<4>()
-        .zip(rest.get(12..).and_then(|part| part.first_chunk::<4>()))
-        .zip(rest.get(20..).and_then(|part| part.first_chunk::<8>()))
-    {
+    // The body is a sequence of records. A record starts with its size. Its queue id is at byte 12,
+    // and its queue offset at byte 20.
+    while let (Some(size), Some(queue), Some(offset)) = (
+        rest.first_chunk::<4>(),
+        rest.get(12..).and_then(|part| part.first_chunk::<4>()),
+        rest.get(20..).and_then(|part| part.first_chunk::<8>()),
+    ) {
         let queue = u32::from_be_bytes(*queue);
         let offset = u64::from_be_bytes(*offset);
         let start = start_offset_of(queue).unwrap_or("0");
@@ -332,7 +337,8 @@ pub(crate) fn acknowledge(
             r#"{{"code":200051,"extFields":{{"consumerGroup":"{group}","extraInfo":"{start} {pop_time} {INVISIBLE_MS} {revive_queue_id} 0 bench {queue} {offset}","offset":"{offset}","queueId":"{queue}","topic":"{topic}"}},"flag":0,"language":"JAVA","opaque":{},"serializeTypeCurrentRPC":"JSON","version":475}}"#,
             FIRST_OPAQUE + popped.request_slot_index
         );
-        out.extend_from_slice(&frame(header, &[]).0);
+        let (ack_frame, _header_pos) = frame(header, &[]);
+        out.extend_from_slice(&ack_frame);
 
         message_count += 1;
         rest = rest
@@ -385,15 +391,20 @@ impl<'a> BenchResponseView<'a> {
     /// Parses the response at the start of `bytes`, and returns it with its length. Returns `None`
     /// if the response is not complete yet.
     ///
-    /// A frame consists of its length (4 bytes, which do not count themselves), the header's format
-    /// (1 byte, 0 for JSON), the header's length (3 bytes), the header and the body.
+    /// The parts of a frame, in order:
+    ///
+    /// - 4 bytes: the length of the rest of the frame
+    /// - 1 byte: the header's format, 0 for JSON
+    /// - 3 bytes: the header's length
+    /// - the header, and then the body
     pub(crate) fn parse(bytes: &'a [u8]) -> anyhow::Result<Option<(Self, usize)>> {
         let Some(length) = bytes.first_chunk::<4>() else {
             return Ok(None);
         };
+        const MAX_FRAME_BYTES: usize = 64 << 20;
         let length = u32::from_be_bytes(*length) as usize;
         anyhow::ensure!(
-            (4..=64 << 20).contains(&length),
+            (4..=MAX_FRAME_BYTES).contains(&length),
             "a response has the invalid length of {length} bytes"
         );
         let Some(frame) = bytes.get(4..4 + length) else {
@@ -406,12 +417,13 @@ impl<'a> BenchResponseView<'a> {
             anyhow::bail!("a response's header exceeds its frame")
         };
 
-        // The opaque of a request is `FIRST_OPAQUE` plus the index of its slot.
         let code = number(header, b"\"code\":").unwrap_or(-1) as i32;
+
+        // A response echoes its request's opaque, which is `FIRST_OPAQUE` plus the slot index.
         let opaque = number(header, b"\"opaque\":").unwrap_or(0);
         let slot = u32::try_from(opaque)
             .ok()
-            .and_then(|o| o.checked_sub(FIRST_OPAQUE));
+            .and_then(|opaque| opaque.checked_sub(FIRST_OPAQUE));
         let Some(slot) = slot else {
             anyhow::bail!("a response without a request: opaque {opaque}")
         };

@@ -145,8 +145,9 @@ pub fn accepts_sends(broker: SocketAddr) -> bool {
     .is_ok_and(|report| report.messages > 0 && report.failures == 0)
 }
 
-/// Starts a long poll at offset 0 of each queue of an empty topic. When this returns, the broker
-/// has accepted all polls. They wait until the returned connection is closed, or `wait` has passed.
+/// Starts a long poll at offset 0 of each queue of an empty topic. When this function returns, the
+/// broker has accepted all polls. The polls stay pending until the returned connection is closed,
+/// or until `wait` has passed.
 pub fn waiting_pulls(
     broker: SocketAddr,
     topic: &str,
@@ -155,34 +156,35 @@ pub fn waiting_pulls(
 ) -> Result<TcpStream> {
     let mut stream = TcpStream::connect(broker)?;
 
-    // The slot of each long poll is the id of its queue.
+    // Each request carries a slot index, which its response repeats.
     let mut requests = Vec::new();
+    let mut add_pull = |queue: u32, slot_index: u32, options: &PullOptions<'_>| {
+        let max_messages = 32;
+        let (counter, queue_offset, now_ms) = (0, 0, 0);
+        let mut template =
+            BenchRequestTemplate::pull(topic, queue, slot_index, max_messages, options);
+        template.write(counter, queue_offset, now_ms, &mut requests);
+    };
+
     let long_poll = PullOptions {
         filter: None,
         long_poll_timeout_ms: wait.as_millis() as u64,
     };
     for queue in 0..queues {
-        BenchRequestTemplate::pull(topic, queue, queue, 32, &long_poll).write(
-            0,
-            0,
-            0,
-            &mut requests,
-        );
+        let slot_index = queue;
+        add_pull(queue, slot_index, &long_poll);
     }
 
-    // Add a pull that does not wait, in the slot after the last queue. The broker serves the
-    // requests of a connection in order, so the response to this pull shows that the long polls
+    // Add a probe: a pull that does not wait, with an unused slot index. The broker serves the
+    // requests of a connection in order, so the response to the probe shows that the long polls
     // were accepted.
+    let probe_queue = 0;
     let probe_slot = queues;
-    BenchRequestTemplate::pull(topic, 0, probe_slot, 32, &PullOptions::default()).write(
-        0,
-        0,
-        0,
-        &mut requests,
-    );
+    add_pull(probe_queue, probe_slot, &PullOptions::default());
     stream.write_all(&requests)?;
 
-    // Read the first response. If it belongs to a long poll, the broker did not hold that poll.
+    // The first response must be the probe's. If it belongs to a long poll, the broker answered
+    // that poll instead of letting it wait.
     let mut responses = Vec::new();
     loop {
         let mut buffer = [0; 4096];
@@ -400,27 +402,29 @@ fn connect_all(load: &BenchWorkload, poll: &OwnedFd) -> Result<Vec<LoadGenerator
     Ok(connections)
 }
 
-/// Prepares the requests of one slot of a connection that uses `queue`.
-fn new_slot(load: &BenchWorkload, queue: u32, slot: u32, body: &[u8]) -> Result<RequestSlot> {
+/// Creates one *slot* of a connection. A slot has one request in flight at a time, and holds that
+/// request in encoded form for reuse. `queue` is the queue that the connection uses, and `body` is
+/// the body of the messages to send.
+fn new_slot(load: &BenchWorkload, queue: u32, slot_index: u32, body: &[u8]) -> Result<RequestSlot> {
     let mut template = match load.kind {
         BenchWorkloadKind::Send { .. } if load.rotates_queues => {
-            BenchRequestTemplate::send_round_robin(&load.topic, load.queues, slot, body)
+            BenchRequestTemplate::send_round_robin(&load.topic, load.queues, slot_index, body)
         }
         BenchWorkloadKind::Send { .. } => {
-            BenchRequestTemplate::send(&load.topic, queue, slot, body)
+            BenchRequestTemplate::send(&load.topic, queue, slot_index, body)
         }
         BenchWorkloadKind::Pull { count } => {
             let options = PullOptions {
                 filter: load.filter.as_deref(),
                 long_poll_timeout_ms: 0,
             };
-            BenchRequestTemplate::pull(&load.topic, queue, slot, count, &options)
+            BenchRequestTemplate::pull(&load.topic, queue, slot_index, count, &options)
         }
         BenchWorkloadKind::Transactions { .. } => {
-            BenchRequestTemplate::half_message(&load.topic, queue, slot, body)
+            BenchRequestTemplate::half_message(&load.topic, queue, slot_index, body)
         }
         BenchWorkloadKind::Pop { count, .. } => {
-            BenchRequestTemplate::pop(&load.topic, &load.consumer_group, slot, count)
+            BenchRequestTemplate::pop(&load.topic, &load.consumer_group, slot_index, count)
         }
     };
     if !load.properties.is_empty() {
@@ -479,8 +483,9 @@ impl CpuSample {
     }
 }
 
-/// Builds the report of a measurement that took `elapsed`. `client_cpu` and `broker_cpu` are the
-/// CPU seconds that the generator and the brokers used in that time.
+/// Builds the report of a measurement that took `elapsed`. `client_cpu` is the CPU time in seconds
+/// that the load generator used during the measurement, and `broker_cpu` is the same for the
+/// brokers, if known.
 pub(crate) fn report(
     load: &BenchWorkload,
     elapsed: Duration,
@@ -492,8 +497,9 @@ pub(crate) fn report(
     let latency_ms = |quantile: f64| stats.latency.value_at_quantile(quantile) as f64 / 1000.0;
     let client_cores = client_cpu / seconds;
 
-    // The result is void if the generator was the bottleneck. An open loop, which has a rate, then
-    // sends its requests too late. A closed loop has no lateness, but uses up its core.
+    // The result is void if the load generator was the bottleneck. At a fixed request rate (an open
+    // loop), the sign of that is that requests are sent later than scheduled. Without a fixed rate
+    // there is no schedule, and the sign is that the generator uses nearly a whole CPU core.
     let lateness_p99_ms = load
         .requests_per_second
         .map(|_| stats.send_schedule_delay.value_at_quantile(0.99) as f64 / 1000.0);
@@ -607,8 +613,11 @@ struct LoadGenerator<'a> {
 }
 
 impl LoadGenerator<'_> {
-    /// Runs the warm-up and the measurement, and then drains: it sends nothing more, and waits at
-    /// most [`DRAIN_TIMEOUT`] for the outstanding responses. `timer` is the timer of an open loop.
+    /// Runs the benchmark in three phases: warm-up, measurement and draining. While draining, it
+    /// sends nothing more, and waits at most [`DRAIN_TIMEOUT`] for the outstanding responses.
+    ///
+    /// An *open loop* sends at a fixed rate, and `timer` wakes it up when a request is due. A
+    /// *closed loop* sends a request whenever a response arrives, and has no timer.
     fn measure(&mut self, started_at: Instant, timer: Option<&OwnedFd>) -> Result<BenchLoadReport> {
         let load = self.workload;
         let measure_from = started_at + load.warmup;
@@ -616,27 +625,28 @@ impl LoadGenerator<'_> {
         let mut stats = LoadGeneratorStats::new()?;
         let mut events = Vec::with_capacity(load.connections);
 
-        // A closed loop starts with a request in every slot.
+        // A closed loop starts by filling each connection with as many requests as it may have in
+        // flight.
         if load.requests_per_second.is_none() {
             for index in 0..self.connections.len() {
                 self.refill(index, started_at)?;
             }
         }
 
-        // `baseline` is set when the warm-up ends, and `final_report` when the measurement ends.
-        let mut baseline: Option<CpuSample> = None;
+        // `start_sample` is set when the warm-up ends, and `final_report` when the measurement ends.
+        let mut start_sample: Option<CpuSample> = None;
         let mut final_report = None;
         loop {
             let now = Instant::now();
 
             // At the end of the warm-up, discard its statistics.
-            if baseline.is_none() && now >= measure_from {
-                baseline = Some(CpuSample::take(load, now)?);
+            if start_sample.is_none() && now >= measure_from {
+                start_sample = Some(CpuSample::take(load, now)?);
                 stats = LoadGeneratorStats::new()?;
             }
 
             // The measurement ends at `stop_at`, or earlier at the message limit.
-            if let Some(sample) = baseline
+            if let Some(sample) = start_sample
                 && final_report.is_none()
             {
                 if stats.has_reached(load.message_limit) {
@@ -658,7 +668,7 @@ impl LoadGenerator<'_> {
                 Duration::from_millis(50)
             } else {
                 self.send_due(now, &mut stats)?;
-                let phase_end = if baseline.is_none() {
+                let phase_end = if start_sample.is_none() {
                     measure_from
                 } else {
                     stop_at
@@ -679,8 +689,9 @@ impl LoadGenerator<'_> {
                         // Only clear the timer. The next iteration sends what is due.
                         rustix::io::read(timer, &mut [0u8; 8])?;
                     }
-                    (index, _) => {
-                        self.handle_responses(index as usize, &mut stats, !is_draining)?;
+                    (connection_index, _) => {
+                        let may_send = !is_draining;
+                        self.handle_responses(connection_index as usize, &mut stats, may_send)?;
                     }
                 }
             }
@@ -714,20 +725,21 @@ impl LoadGenerator<'_> {
         self.flush(index)
     }
 
-    /// Open loop: sends the requests that are due, as long as there are free slots. The connections
-    /// are used in turn.
+    /// Sends the scheduled requests that are due, as long as a connection has an idle slot (room
+    /// for one more request in flight). The connections are used in turn. Only an open loop has a
+    /// schedule, so this does nothing in a closed loop.
     fn send_due(&mut self, now: Instant, stats: &mut LoadGeneratorStats) -> Result<()> {
         let now_ms = unix_ms();
         loop {
             // Find a connection with an idle slot first, because `next_due` removes the request
             // from the schedule.
-            let free_slot = (0..self.connections.len())
+            let idle_slot = (0..self.connections.len())
                 .map(|i| (self.next_connection + i) % self.connections.len())
                 .find_map(|i| Some((i, *self.connections[i].idle_slots.last()?)));
-            let Some((index, slot_index)) = free_slot else {
+            let Some((connection_index, slot_index)) = idle_slot else {
                 break;
             };
-            let Some((_, due)) = self
+            let Some((_, due_at)) = self
                 .schedule
                 .as_mut()
                 .and_then(|schedule| schedule.next_due(now))
@@ -735,14 +747,14 @@ impl LoadGenerator<'_> {
                 break;
             };
 
-            self.next_connection = index + 1;
+            self.next_connection = connection_index + 1;
 
-            // Latency counts from the time at which the request was due. Record how late it is
-            // really sent.
-            let connection = &mut self.connections[index];
+            // The latency is measured from the time at which the request was due. Also record how
+            // much later the request is really sent.
+            let connection = &mut self.connections[connection_index];
             connection.idle_slots.pop();
             let slot = &mut connection.slots[slot_index as usize];
-            slot.scheduled_send_at = due;
+            slot.scheduled_send_at = due_at;
             let delay = Instant::now().saturating_duration_since(slot.scheduled_send_at);
             stats
                 .send_schedule_delay
@@ -755,21 +767,24 @@ impl LoadGenerator<'_> {
                 now_ms,
                 &mut connection.io.output,
             );
-            self.flush(index)?;
+            self.flush(connection_index)?;
         }
         Ok(())
     }
 
-    /// Handles the responses that have arrived on a connection. In a closed loop, the freed slots
-    /// are used again if `may_send` is set.
+    /// Handles the responses that have arrived on one connection. Each response belongs to a
+    /// *slot*, which tracks one operation in flight.
+    ///
+    /// If the workload has no fixed rate (a closed loop) and `may_send` is set, new requests are
+    /// sent at once in the slots that have become idle.
     fn handle_responses(
         &mut self,
-        index: usize,
+        connection_index: usize,
         stats: &mut LoadGeneratorStats,
         may_send: bool,
     ) -> Result<()> {
         let load = self.workload;
-        let connection = &mut self.connections[index];
+        let connection = &mut self.connections[connection_index];
         connection.io.read()?;
         let now = Instant::now();
 
@@ -788,8 +803,10 @@ impl LoadGenerator<'_> {
                 )
             };
 
-            // A pop with acknowledgements, or a transaction, keeps its slot for further requests.
-            if slot.follow_up(load, &response, &mut connection.io.output) {
+            // Some operations need further requests: a pop is followed by acknowledgements, and a
+            // half message by the end of its transaction. The slot stays busy until then.
+            let has_follow_up = slot.follow_up(load, &response, &mut connection.io.output);
+            if has_follow_up {
                 continue;
             }
 
@@ -799,18 +816,20 @@ impl LoadGenerator<'_> {
                 .saturating_duration_since(slot.scheduled_send_at)
                 .as_micros() as u64;
             connection.idle_slots.push(response.request_slot_index);
+            let is_success = response.code == 0;
             let message_count = match load.kind {
                 BenchWorkloadKind::Send { .. } | BenchWorkloadKind::Transactions { .. } => {
-                    u64::from(response.code == 0)
+                    u64::from(is_success)
                 }
                 BenchWorkloadKind::Pull { .. } => {
                     advance_pull_offset(load, &response, &mut connection.pull_offset)
                 }
-                BenchWorkloadKind::Pop { acknowledge, .. } => match (response.code, acknowledge) {
-                    (0, true) => slot.popped_count,
-                    (0, false) => response.record_count(),
-                    _ => 0,
-                },
+                BenchWorkloadKind::Pop { .. } if !is_success => 0,
+                // The response is that of the last acknowledgement, so it has no messages to count.
+                BenchWorkloadKind::Pop {
+                    acknowledge: true, ..
+                } => slot.popped_count,
+                BenchWorkloadKind::Pop { .. } => response.record_count(),
             };
 
             // A response without messages is a failure, except at the end of a queue.
@@ -829,9 +848,9 @@ impl LoadGenerator<'_> {
         connection.io.consume(consumed);
 
         if may_send && load.requests_per_second.is_none() {
-            self.refill(index, now)
+            self.refill(connection_index, now)
         } else {
-            self.flush(index)
+            self.flush(connection_index)
         }
     }
 

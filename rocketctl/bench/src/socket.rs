@@ -146,8 +146,9 @@ impl NonBlockingSocket {
         }
     }
 
-    /// Writes as much of `output` as the connection accepts. `written` is the number of bytes at
-    /// its start that are already written; both are reset once all bytes are.
+    /// Writes as much of `output` as the connection accepts. `written` counts the bytes at the
+    /// start of `output` that are already written. Once all bytes are written, `output` is cleared
+    /// and `written` is reset to 0.
     ///
     /// Returns whether data remains to be written, in `output` or in the TLS buffer.
     fn write(&mut self, output: &mut Vec<u8>, written: &mut usize) -> Result<bool> {
@@ -175,10 +176,10 @@ impl NonBlockingSocket {
         if let Some(tls) = &mut self.tls {
             while tls.wants_write() {
                 let result = tls.write_tls(&mut self.tcp);
-                if unless_blocked(result)
+                let would_block = unless_blocked(result)
                     .context("sending requests")?
-                    .is_none()
-                {
+                    .is_none();
+                if would_block {
                     break;
                 }
             }

@@ -176,10 +176,12 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
 
     /// Returns the cached response of the server at `address` about `subject`.
     ///
-    /// If the last request is older than `ttl`, this starts a refresh with `fetch`. It waits for a
-    /// refresh in flight until the reader's deadline, unless the last request failed. If the
-    /// refresh has not finished by then, the old value is returned, or no value if the old one has
-    /// exceeded `ttl` by more than [`STALE_AFTER`].
+    /// If the last request is older than `ttl`, this function starts a refresh with `fetch`. It
+    /// waits for a refresh in flight until the reader's deadline, but does not wait if the last
+    /// request failed.
+    ///
+    /// If the refresh is still in flight afterwards, the old value is returned. A value that is
+    /// older than `ttl` plus [`STALE_AFTER`] is left out of the response.
     async fn get<F>(
         &self,
         reader: &CacheReader,
@@ -219,8 +221,8 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
                     Some(self.spawn_refresh(reader.client.clone(), key.clone(), request));
             }
 
-            // Wait for the refresh, unless the last request failed: this one would probably fail,
-            // too, and delay every page.
+            // Wait for the refresh, unless the last request failed. In that case the refresh would
+            // probably fail too, and waiting for it would delay every page.
             if entry.response.failure.is_some() {
                 None
             } else {
@@ -342,7 +344,8 @@ impl ThrottledAdminClient {
         // never closed.
         let _server_permit = server_permits.acquire().await;
 
-        // Check the backoff only now, because an earlier request may have failed during the wait.
+        // Check the backoff only after getting the permit, because another request to this server
+        // may have failed during the wait.
         if let Some((failed_at, error)) = self.unresponsive_servers.lock().get(address)
             && failed_at.elapsed() < RETRY_BACKOFF
         {
@@ -359,7 +362,8 @@ impl ThrottledAdminClient {
                 let error = Arc::new(error);
 
                 // An error without a response code means that the server did not respond, so start
-                // its backoff. `NAME_SERVERS` stands for no particular server, and has none.
+                // the backoff for that server. The pseudo-address `NAME_SERVERS` stands for any
+                // name server, and never gets a backoff.
                 if error.code().is_none() && address != NAME_SERVERS {
                     let entry = (Instant::now(), error.clone());
                     self.unresponsive_servers
@@ -486,6 +490,7 @@ pub(crate) struct CacheReader {
 }
 
 impl ClusterCache {
+    /// Creates an empty cache that sends its requests through `admin`.
     pub(crate) fn new(admin: AdminClient) -> Self {
         Self {
             client: Arc::new(ThrottledAdminClient {
@@ -596,22 +601,25 @@ impl CacheReader {
         Ok(masters(&table.broker_addr_table).into_iter().collect())
     }
 
-    /// The status of a broker: its runtime info and, if it has them, its replication, dledger and
-    /// failover state. The TTL grows with `broker_count`, the number of brokers on the page.
+    /// Returns the status of a broker: its runtime info and, where available, its replication,
+    /// dledger and failover state. The TTL grows with `broker_count`, the number of brokers on the
+    /// page.
     pub(crate) async fn broker_status(
         &self,
         address: &str,
         broker_count: usize,
     ) -> CachedAdminResponse<BrokerStatusReport> {
         let broker = address.to_owned();
-        let last_report = self.cluster.broker_status_reports.last(address, "");
+        let no_subject = "";
+        let last_report = self.cluster.broker_status_reports.last(address, no_subject);
         let fetch = |admin: AdminClient| async move {
             let (runtime, replication) =
                 futures::join!(admin.broker_runtime_info(&broker), admin.ha_status(&broker));
             let runtime = runtime?;
 
-            // Skip the requests that the broker has rejected as unsupported. After a restart it may
-            // run in another mode, so only a report with the same boot timestamp is trusted.
+            // Skip the requests that the broker has rejected as unsupported in the last report.
+            // After a restart the broker may run in another mode, so that report is used only if it
+            // has the same boot timestamp.
             let report_of_same_boot = last_report
                 .filter(|last_report| last_report.runtime.boot_timestamp == runtime.boot_timestamp);
             let skips_dledger = report_of_same_boot
@@ -638,10 +646,11 @@ impl CacheReader {
             })
         };
 
-        // Each refresh costs up to four requests.
+        let requests_per_broker = 4;
+        let ttl = cluster_wide_ttl(broker_count, requests_per_broker);
         self.cluster
             .broker_status_reports
-            .get(self, address, "", cluster_wide_ttl(broker_count, 4), fetch)
+            .get(self, address, no_subject, ttl, fetch)
             .await
     }
 
@@ -826,9 +835,9 @@ impl CacheReader {
         cache.get(self, address, "", ttl, fetch).await
     }
 
-    /// Records `reports` in the offset history of a group, and passes that history to `read`.
-    /// `reports` has the group's statistics from each master, with the time of that master's
-    /// response.
+    /// Records `reports` in the offset history of a consumer group, and passes that history to
+    /// `read`. `reports` has one pair for each master: the time of the master's response, and the
+    /// group's statistics on that master.
     pub(crate) fn with_history<T>(
         &self,
         group: &str,
@@ -873,16 +882,17 @@ impl CacheReader {
             .await
     }
 
-    /// The dead letters of every group that has a dead-letter topic, by group. A group's summary is
-    /// `None` if a server has not answered for it. Returns `None` if the list of topics is not
-    /// available.
+    /// Returns a summary of the dead letters of each consumer group that has a dead-letter topic. A
+    /// group's summary is `None` if a server has not answered for that group. The whole result is
+    /// `None` if the list of topics is not available.
     pub(crate) async fn all_dead_letters(
         &self,
     ) -> Option<BTreeMap<String, Option<DeadLetterSummary>>> {
-        // List the dead-letter topics. Here and in the next two steps, the TTL grows with the
-        // number of requests that the step costs.
-        let last = self.cluster.topics.last(NAME_SERVERS, "");
-        let list_ttl = overview_ttl(last.map_or(0, |names| names.len()) / ROWS_PER_REQUEST);
+        // List the dead-letter topics. In each of the three steps, the TTL grows with the cost of
+        // the step, counted in requests. A long list of topics costs as much as several requests.
+        let previous_names = self.cluster.topics.last(NAME_SERVERS, "");
+        let previous_topic_count = previous_names.map_or(0, |names| names.len());
+        let list_ttl = overview_ttl(previous_topic_count / ROWS_PER_REQUEST);
         let names = self.topics_within(list_ttl).await.value?;
         let (topics, groups): (Vec<&String>, Vec<&str>) = names
             .iter()
@@ -907,6 +917,7 @@ impl CacheReader {
         let mut requests = Vec::new();
         for (topic, response) in topics.iter().zip(&routes) {
             requests.push(async move {
+                // The outer `None` means no answer. The inner one means a topic without a route.
                 let route = response.value.as_deref()?.as_ref();
                 self.sum_dead_letters(topic, route, stats_ttl).await
             });
@@ -1187,7 +1198,8 @@ impl CacheReader {
             .await
     }
 
-    /// The messages that a broker holds back. The TTL grows with `broker_count`.
+    /// Returns statistics about the messages that a broker has not delivered yet: timer messages,
+    /// delayed messages and half messages. The TTL grows with `broker_count`.
     pub(crate) async fn pending_messages(
         &self,
         address: &str,
@@ -1202,9 +1214,9 @@ impl CacheReader {
                 admin.consume_stats(&broker, TRANSACTION_CHECKS, Some(HALF_TOPIC)),
             );
 
-            // A broker refuses a request if it has no such messages or lacks the feature. The
-            // configuration only provides the delays of the levels, so any failure to read it is
-            // ignored.
+            // A broker refuses a request if it has no messages of that kind or lacks the feature,
+            // so a refusal is not an error. The configuration is needed only for the durations of
+            // the delay levels, so any failure to read it is ignored.
             let timers = refusal_as_none(timers)?;
             Ok(PendingMessageStats {
                 timer_message_count_by_topic: timers.map(|topics| {
@@ -1221,9 +1233,12 @@ impl CacheReader {
             })
         };
 
+        let no_subject = "";
+        let requests_per_broker = 4;
+        let ttl = cluster_wide_ttl(broker_count, requests_per_broker);
         self.cluster
             .pending_message_stats
-            .get(self, address, "", cluster_wide_ttl(broker_count, 4), fetch)
+            .get(self, address, no_subject, ttl, fetch)
             .await
     }
 
@@ -1252,20 +1267,21 @@ impl CacheReader {
             .await
     }
 
-    /// Adds `value` to the trend `name`, unless it is `None` or the previous point is too recent.
-    /// Returns all points of the trend, as pairs of a time in milliseconds and a value.
+    /// Adds `value` as a new point to the trend (time series) `name`. Adds no point if `value` is
+    /// `None` or the previous point is too recent. Returns all points of the trend, as pairs of a
+    /// time in milliseconds and a value.
     pub(crate) fn record_trend_sample(&self, name: String, value: Option<i64>) -> Vec<(i64, i64)> {
         let mut trends = self.cluster.lag_history_by_consumer_group.lock();
         let now = now_ms();
 
-        // If the table is full, make room for a new trend by evicting those without a recent point.
-        // If it is still full, do not record the new trend.
+        // If a new trend would exceed `MAX_TRENDS`, evict the trends that have no recent point. If
+        // that frees no room, do not record the new trend.
         if !trends.contains_key(&name) && trends.len() >= MAX_TRENDS {
             let evict_after_ms = i64::try_from(EVICT_AFTER.as_millis()).unwrap_or(i64::MAX);
             trends.retain(|_, points| {
                 points
                     .back()
-                    .is_some_and(|last| now - last.0 < evict_after_ms)
+                    .is_some_and(|(time_ms, _)| now - time_ms < evict_after_ms)
             });
             if trends.len() >= MAX_TRENDS {
                 return Vec::new();

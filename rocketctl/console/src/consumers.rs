@@ -44,8 +44,11 @@ pub(crate) struct ConsumerGroupStatus {
 }
 
 impl ConsumerGroupStatus {
-    /// Builds the status of the group `name`. `stats` are the group's statistics on all brokers,
-    /// with their times, or `None` if a broker has not responded. The lags are then `None`, too.
+    /// Builds the status of the consumer group `name`.
+    ///
+    /// `stats` has the group's statistics from each broker, each paired with the time of the
+    /// broker's response. It is `None` if a broker has not responded. The fields `lag` and
+    /// `retry_lag` are then `None`, too.
     fn new(
         name: &str,
         stats: Option<&[(i64, &ConsumeStats)]>,
@@ -58,8 +61,9 @@ impl ConsumerGroupStatus {
             .flat_map(|stats| stats.offset_table.iter())
             .partition(|(queue, _)| queue.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX));
 
-        // A large lag or a recent retry may indicate a problem. Only the group's pace can tell, so
-        // more samples are needed as long as the pace is unknown.
+        // A large lag or a recent retry may indicate a problem. That depends on the group's pace,
+        // which says whether it keeps up with its producers. The pace is measured from several
+        // samples of the offsets, so more samples are needed while it is unknown.
         let regular_lag: i64 = regular_queues
             .iter()
             .map(|(_, offsets)| offsets.lag())
@@ -89,8 +93,8 @@ impl ConsumerGroupStatus {
     }
 }
 
-/// Collects the status of all consumer groups. Each call also adds a sample to the history of every
-/// group.
+/// Collects the status of all consumer groups. Each call also adds a sample of every group's
+/// offsets to that group's history, from which its trend is computed.
 pub(crate) async fn overview(cache: &CacheReader) -> ConsumerOverview {
     let Ok(masters) = cache.masters().await else {
         return ConsumerOverview::default();
@@ -99,9 +103,10 @@ pub(crate) async fn overview(cache: &CacheReader) -> ConsumerOverview {
         .iter()
         .map(|(_, address)| cache.all_progress(address, masters.len()));
     let (responses, dead_letters) = join(join_all(requests), cache.all_dead_letters()).await;
-    let is_complete = responses.iter().all(|response| response.value.is_some());
+    let have_all_responded = responses.iter().all(|response| response.value.is_some());
 
-    // Collect each group's statistics from all masters, each with the time of its response.
+    // For each group, collect its statistics from all masters. Pair the statistics with the time at
+    // which their master responded.
     let mut stats_by_group: BTreeMap<&str, Vec<(i64, &ConsumeStats)>> = BTreeMap::new();
     for response in &responses {
         let lists = response.value.iter().map(Arc::as_ref);
@@ -120,11 +125,11 @@ pub(crate) async fn overview(cache: &CacheReader) -> ConsumerOverview {
     let now_ms = now_ms();
     let status_of_group = |(name, stats): (&&str, &Vec<(i64, &ConsumeStats)>)| {
         // If a master has not responded, the statistics are partial, and lag and trend are unknown.
-        let stats = is_complete.then_some(stats.as_slice());
+        let stats = have_all_responded.then_some(stats.as_slice());
         let trend = stats.map(|stats| cache.with_history(name, stats, |history| history.trend()));
 
-        // A group that is not in the map has no dead-letter topic, and so no dead letters. `None`
-        // means that the number is unknown.
+        // A group that is not a key of `dead_letters` has no dead-letter topic, and so has zero
+        // dead letters. `group_dead_letters` is `None` only if the number is unknown.
         let no_dead_letters = Some(DeadLetterSummary::default());
         let group_dead_letters = dead_letters
             .as_ref()
@@ -140,11 +145,11 @@ pub(crate) async fn overview(cache: &CacheReader) -> ConsumerOverview {
     let mut groups: Vec<_> = stats_by_group.iter().map(status_of_group).collect();
     groups.sort_by_key(|group| std::cmp::Reverse(group.urgency()));
 
-    // The total of dead letters is known only if the topics were listed, and the count of every
-    // group is known.
+    // The total of dead letters is known only if `dead_letters` could be fetched, and the count of
+    // every group is known. The sum of `Option`s is `None` if any count is `None`.
     let dead_letter_count = |group: &ConsumerGroupStatus| Some(group.dead_letters?.count);
     ConsumerOverview {
-        lag: is_complete.then(|| groups.iter().filter_map(|group| group.lag).sum()),
+        lag: have_all_responded.then(|| groups.iter().filter_map(|group| group.lag).sum()),
         dead_letters: dead_letters
             .as_ref()
             .and(groups.iter().map(dead_letter_count).sum()),

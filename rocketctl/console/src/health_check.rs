@@ -94,13 +94,13 @@ fn observe_consumer_group(group: &ConsumerGroupStatus) -> ConsumerGroupObservati
     }
 }
 
-/// Observes all name servers, and all brokers that any of them knows. The consumer groups of the
-/// result are left empty.
+/// Queries the state of all name servers, and of all brokers that any name server knows. The
+/// result's `consumer_groups` is left empty.
 pub(crate) async fn observe_servers(cache: &CacheReader) -> ClusterObservation {
     let name_servers = cache.name_servers().await;
 
-    // A name server that has just started does not know all brokers yet, so take the most complete
-    // view of each group.
+    // A name server that has just started does not know all brokers yet. So for each broker group,
+    // use the report that lists the most brokers.
     let mut groups: BTreeMap<&String, &BrokerData> = BTreeMap::new();
     let reports = name_servers
         .iter()
@@ -114,7 +114,7 @@ pub(crate) async fn observe_servers(cache: &CacheReader) -> ClusterObservation {
 
     // Query the brokers of all groups concurrently.
     let broker_count = groups.values().map(|group| group.broker_addrs.len()).sum();
-    let mut observations = Vec::new();
+    let mut group_futures = Vec::new();
     for (name, group) in groups {
         let requests = group
             .broker_addrs
@@ -122,14 +122,14 @@ pub(crate) async fn observe_servers(cache: &CacheReader) -> ClusterObservation {
             .map(|(id, address)| observe_broker(cache, *id, address, broker_count));
         let name = name.clone();
         let all_requests = join_all(requests);
-        observations.push(async move {
+        group_futures.push(async move {
             let brokers = all_requests.await;
             BrokerGroupObservation { name, brokers }
         });
     }
 
     ClusterObservation {
-        broker_groups: join_all(observations).await,
+        broker_groups: join_all(group_futures).await,
         name_servers: name_servers
             .iter()
             .map(|(address, response)| NameServerObservation {
@@ -141,11 +141,11 @@ pub(crate) async fn observe_servers(cache: &CacheReader) -> ClusterObservation {
     }
 }
 
-/// Observes the broker with this broker id and address, and its backup sidecar if it has one.
-/// `broker_count` is the number of all brokers, which determines how long responses are cached.
+/// Queries the state of one broker, and of its backup sidecar if it has one. `broker_count` is the
+/// total number of brokers in the cluster, which determines how long responses are cached.
 async fn observe_broker(
     cache: &CacheReader,
-    id: i64,
+    broker_id: i64,
     address: &str,
     broker_count: usize,
 ) -> BrokerObservation {
@@ -154,16 +154,17 @@ async fn observe_broker(
     // The sidecar runs on the broker's host, at the port that the broker reports.
     let sidecar_address = response.value.as_ref().and_then(|report| {
         let port = report.runtime.health.as_ref()?.backup_sidecar_port?;
-        Some(format!("{}:{port}", address.rsplit_once(':')?.0))
+        let (host, _) = address.rsplit_once(':')?;
+        Some(format!("{host}:{port}"))
     });
-    let pod = response
+    let pod_name = response
         .value
         .as_ref()
         .and_then(|report| report.runtime.pod_name());
 
     BrokerObservation {
-        name: pod.unwrap_or_else(|| address.to_owned()),
-        is_registered_as_master: id == MASTER_ID,
+        name: pod_name.unwrap_or_else(|| address.to_owned()),
+        is_registered_as_master: broker_id == MASTER_ID,
         state: probe(&response, |report| BrokerState {
             report: report.runtime.health.clone(),
             is_raft_member: report.dledger.is_some(),

@@ -43,8 +43,8 @@ pub struct ServerCounts {
 
 /// Assesses the health of a cluster. A server whose response is still pending causes no finding.
 pub fn assess(cluster: &ClusterObservation) -> ClusterHealth {
-    // Each name server was probed by asking it for its missing broker groups, so that result also
-    // shows whether the server is up.
+    // The probe of a name server asks it which broker groups are no longer registered. The result
+    // of that request also shows whether the name server is up.
     let name_server_probes = || {
         cluster
             .name_servers
@@ -71,8 +71,8 @@ pub fn assess(cluster: &ClusterObservation) -> ClusterHealth {
     let is_complete = name_server_probes().all(|probe| *probe != ProbeResult::Pending)
         && brokers().all(|broker| broker.state != ProbeResult::Pending);
 
-    // Report the name servers first. If all are down, or none is known, one finding covers them
-    // all.
+    // Report the name servers first. If no name server is known, or all of them are down, report a
+    // single finding instead of one for each server.
     let mut findings = Vec::new();
     if down_name_servers.len() == cluster.name_servers.len() {
         findings.push(Finding::new(Reason::NoNameServer, &[]));
@@ -81,7 +81,7 @@ pub fn assess(cluster: &ClusterObservation) -> ClusterHealth {
             findings.push(Finding::new(Reason::NameServerDown, &[&server.name]));
         }
 
-        // An empty cluster is certain only once all name servers have been heard.
+        // Report a cluster without brokers only when no response is pending any more.
         let has_no_brokers = cluster.broker_groups.is_empty() && missing_groups.is_empty();
         if is_complete && has_no_brokers {
             findings.push(Finding::new(Reason::NoBroker, &[]));
@@ -102,6 +102,7 @@ pub fn assess(cluster: &ClusterObservation) -> ClusterHealth {
             .flat_map(assess_consumer_group),
     );
 
+    // Put the most severe finding first.
     findings.sort_by_key(|finding| Reverse(finding.description.severity));
 
     let expected_brokers: usize = cluster.broker_groups.iter().map(expected_size).sum();
@@ -170,14 +171,17 @@ fn expected_size(group: &BrokerGroupObservation) -> usize {
 /// Returns the findings about a broker group: its replication, its controller, each of its brokers,
 /// its quotas, and failed sends.
 fn assess_group(group: &BrokerGroupObservation, all_name_servers_respond: bool) -> Vec<Finding> {
-    let name = &group.name;
+    let group_name = &group.name;
     let reports = || group.brokers.iter().filter_map(report);
 
-    // Only a master knows which replicas are in sync, so a master without a health report causes no
-    // finding.
+    // Only the master knows which replicas are in sync. If the master has sent no health report,
+    // replication is not assessed.
     let replication_finding = match master(group) {
         Some(master) => report(master).and_then(|report| {
-            assess_replicas(name, report.replicas.with_registered(group.brokers.len()))
+            assess_replicas(
+                group_name,
+                report.replicas.with_registered(group.brokers.len()),
+            )
         }),
         None => Some(explain_no_master(group)),
     };
@@ -185,18 +189,24 @@ fn assess_group(group: &BrokerGroupObservation, all_name_servers_respond: bool) 
 
     let has_reports = reports().next().is_some();
     if has_reports && reports().all(|report| report.lacks_controller) {
-        findings.push(Finding::new(Reason::NoController, &[name]));
+        findings.push(Finding::new(Reason::NoController, &[group_name]));
     }
 
     for broker in &group.brokers {
-        findings.extend(assess_broker(name, broker, all_name_servers_respond));
+        findings.extend(assess_broker(group_name, broker, all_name_servers_respond));
     }
 
-    // Several brokers of the group may report the same quota.
+    // Report each exhausted quota once, even if several brokers of the group list it.
     for quota in reports().flat_map(|report| &report.exhausted_quotas) {
         let finding = Finding::new(
             Reason::QuotaExhausted,
-            &[&quota.scope, &quota.name, &quota.limit, &quota.quota, name],
+            &[
+                &quota.scope,
+                &quota.name,
+                &quota.limit,
+                &quota.quota,
+                group_name,
+            ],
         );
         if !findings.contains(&finding) {
             findings.push(finding);
@@ -204,16 +214,19 @@ fn assess_group(group: &BrokerGroupObservation, all_name_servers_respond: bool) 
     }
 
     // Report failed sends only if no other finding explains them.
-    let is_explained = findings.iter().any(|finding| {
+    let are_failures_explained = findings.iter().any(|finding| {
         finding.description.severity == Severity::Critical
             || finding.reason == Reason::QuotaExhausted
     });
     let failure_statuses: BTreeSet<_> = reports()
         .flat_map(|report| report.recent_send_failures.keys().cloned())
         .collect();
-    let statuses = Vec::from_iter(failure_statuses).join(", ");
-    if !is_explained && !statuses.is_empty() {
-        findings.push(Finding::new(Reason::SendsFailing, &[name, &statuses]));
+    let status_list = Vec::from_iter(failure_statuses).join(", ");
+    if !are_failures_explained && !status_list.is_empty() {
+        findings.push(Finding::new(
+            Reason::SendsFailing,
+            &[group_name, &status_list],
+        ));
     }
     findings
 }
@@ -279,7 +292,7 @@ fn assess_broker(
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
 
-    // The message of every such finding starts with the names of the broker and its group.
+    // Every finding about a broker starts with the names of the broker and its group.
     let mut add_finding = |reason, details: &[&dyn ToString]| {
         let subject: [&dyn ToString; 2] = [&broker.name, &group];
         findings.push(Finding::new(reason, &[&subject[..], details].concat()));
@@ -300,8 +313,9 @@ fn assess_broker(
                 add_finding(Reason::DiskNearlyFull, &[&(ratio * 100.0).round()]);
             }
 
-            // Report a broker that is not registered with all its name servers, unless a name
-            // server is down: the finding about that name server then explains it.
+            // Report a broker that is not registered with all its name servers. Skip this if a name
+            // server is down, because that outage is reported and explains the missing
+            // registration.
             if all_name_servers_respond
                 && let Some(report) = report
                 && report.registered_name_servers < report.known_name_servers

@@ -178,23 +178,26 @@ async fn change_config(
         .map(|c| parse_key_value(c))
         .collect::<Result<BTreeMap<_, _>>>()?;
 
-    // Check all brokers before changing any, and collect what the changes would do to messages.
-    // `Hidden` needs the stricter confirmation (a script must pass `--yes`), so it takes precedence
-    // over `Deleted`.
+    // Check all brokers before changing any broker, and describe in `effects` each change that can
+    // hide or delete messages.
+    //
+    // The user confirms only once, for the stricter kind of loss. `Hidden` is stricter than
+    // `Deleted`, because it requires `--yes` in a script. So start with `Deleted`, and switch to
+    // `Hidden` if any change hides messages.
     let mut loss_to_confirm = MessageLoss::Deleted;
     let mut effects = Vec::new();
     for address in addresses {
         let current_config = admin.broker_config(address).await?.values;
-        let broker = name_at(admin, address).await;
-        for (key, new) in &changes {
+        let broker_name = name_at(admin, address).await;
+        for (key, new_value) in &changes {
             // A broker would accept a change of an unknown key, so reject such a key here. If `key`
             // is an alias, the broker reports the value under the key's main name.
-            let old = current_config
+            let old_value = current_config
                 .get(key)
                 .or_else(|| current_config.get(find_key(key)?.name))
-                .with_context(|| format!("{broker} has no key {key}; nothing was changed"))?;
+                .with_context(|| format!("{broker_name} has no key {key}; nothing was changed"))?;
 
-            let Some(loss) = message_loss(key, old, new) else {
+            let Some(loss) = message_loss(key, old_value, new_value) else {
                 continue;
             };
             let verb = match loss {
@@ -205,7 +208,7 @@ async fn change_config(
                 MessageLoss::Deleted => "can delete",
             };
             effects.push(format!(
-                "{key}={new} instead of {old} {verb} messages on {broker}"
+                "{key}={new_value} instead of {old_value} {verb} messages on {broker_name}"
             ));
         }
     }

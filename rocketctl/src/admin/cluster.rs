@@ -90,16 +90,16 @@ pub(crate) fn print_list(name_servers: &str) -> Result<()> {
     })
 }
 
-/// Returns a row for every registered broker, with the figures that the broker reports. A broker
+/// Returns a row for every registered broker, with the statistics that the broker reports. A broker
 /// that cannot be queried still gets a row, which holds the error.
 async fn broker_rows(admin: &AdminClient) -> Result<Vec<ClusterListBrokerRow>> {
-    let info = admin.cluster_info().await?;
+    let cluster_info = admin.cluster_info().await?;
 
-    let mut brokers = Vec::new();
-    for (cluster, names) in &info.cluster_addr_table {
-        let groups = names
+    let mut rows = Vec::new();
+    for (cluster, broker_names) in &cluster_info.cluster_addr_table {
+        let groups = broker_names
             .iter()
-            .filter_map(|name| info.broker_addr_table.get(name));
+            .filter_map(|name| cluster_info.broker_addr_table.get(name));
         for group in groups {
             for (id, address) in &group.broker_addrs {
                 let (stats, failure) = match admin.broker_runtime_info(address).await {
@@ -107,9 +107,9 @@ async fn broker_rows(admin: &AdminClient) -> Result<Vec<ClusterListBrokerRow>> {
                     Err(error) => (BrokerRuntimeInfo::default(), Some(error)),
                 };
 
-                // A broker that does not report whether it acts as a master counts as active if it
-                // has responded with any figures.
-                brokers.push(ClusterListBrokerRow {
+                // Not every broker reports whether it acts as a master. A broker that does not is
+                // shown as active if it has returned any statistics.
+                rows.push(ClusterListBrokerRow {
                     cluster: cluster.clone(),
                     broker_name: group.broker_name.clone(),
                     broker_id: *id,
@@ -128,7 +128,7 @@ async fn broker_rows(admin: &AdminClient) -> Result<Vec<ClusterListBrokerRow>> {
         }
     }
 
-    Ok(brokers)
+    Ok(rows)
 }
 
 fn table(brokers: &[ClusterListBrokerRow]) -> TextTable {

@@ -279,23 +279,27 @@ pub(super) fn note_covered_brokers(route: &TopicRouteData) {
     );
 }
 
-/// Runs `consumer reset`: shows how the offset of each queue would move and, with `--execute`, also
-/// moves it.
+/// Runs `consumer reset`: shows how the group's offset in each queue would move. With `--execute`,
+/// it also moves the offsets.
 async fn reset(admin: &AdminClient, args: &ConsumerResetArgs) -> Result<()> {
     let group = &args.group;
     let topic = &args.topic;
     let route = admin.require_route(topic).await?;
 
-    // A slave would acknowledge the reset, but its master would never learn of it.
+    // In a broker group without a master, the reset would go to a slave. The slave would
+    // acknowledge the reset, but its master would never learn of it.
     if args.execute {
         require_masters(&route.broker_datas)?;
     }
     require_group(admin, group).await?;
 
-    let mut rows = admin.preview_reset(&route, group, topic, args.to).await?;
+    let mut queue_resets = admin.preview_reset(&route, group, topic, args.to).await?;
     let mut errors = Vec::new();
     if args.execute {
-        let skipped: i64 = rows.iter().map(|row| row.skipped).sum();
+        let skipped: i64 = queue_resets
+            .iter()
+            .map(|queue_reset| queue_reset.skipped)
+            .sum();
         if skipped > 0 {
             let effect = format!("{group} skips unread messages of {topic} ({skipped} in all)");
             args.confirm.confirm(MessageLoss::Hidden, &effect)?;
@@ -306,16 +310,18 @@ async fn reset(admin: &AdminClient, args: &ConsumerResetArgs) -> Result<()> {
             .reset_offsets(&route, group, topic, args.to, force)
             .await;
 
-        // Keep only the rows of the brokers on which the reset has succeeded.
+        // Show only the queues whose offsets were reset, so drop the queues of each broker that has
+        // failed.
         for (broker, outcome) in outcomes {
             if let Err(error) = outcome {
-                rows.retain(|row| row.broker != broker);
+                queue_resets.retain(|queue_reset| queue_reset.broker != broker);
                 errors.push(format!("{broker}: {error}"));
             }
         }
     }
 
-    args.output.show(&rows, || print_reset(&rows))?;
+    args.output
+        .show(&queue_resets, || print_reset(&queue_resets))?;
 
     ensure!(
         errors.is_empty(),
@@ -359,9 +365,9 @@ async fn show_group(admin: &AdminClient, group: &str, args: &ConsumerProgressArg
         }
     }
 
-    let mut queues = Vec::new();
+    let mut queue_rows = Vec::new();
     for (queue, offsets) in stats.offset_table.iter() {
-        queues.push(json!({
+        queue_rows.push(json!({
             "topic": queue.topic,
             "brokerName": queue.broker_name,
             "queueId": queue.queue_id,
@@ -371,7 +377,7 @@ async fn show_group(admin: &AdminClient, group: &str, args: &ConsumerProgressArg
             "lastTimestamp": offsets.last_timestamp,
         }));
     }
-    let json = json!({"group": group, "diffTotal": consumer_lag(&stats), "queues": queues});
+    let json = json!({"group": group, "diffTotal": consumer_lag(&stats), "queues": queue_rows});
 
     args.output.show(&json, || {
         let mut table = TextTable::new([

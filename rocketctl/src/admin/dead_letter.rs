@@ -66,7 +66,7 @@ struct DeadLetterRow {
     preview: String,
 }
 
-fn row(broker: &str, message: &MessageExt) -> DeadLetterRow {
+fn dead_letter_row(broker: &str, message: &MessageExt) -> DeadLetterRow {
     DeadLetterRow {
         id: message.unique_id().to_owned(),
         queue: MessageQueue::new(&message.topic, broker, message.queue_id),
@@ -78,8 +78,9 @@ fn row(broker: &str, message: &MessageExt) -> DeadLetterRow {
     }
 }
 
-/// Returns the route of a group's dead-letter topic, and up to `max` of its newest messages, newest
-/// first. Both are empty if the group exists but has never had a dead letter.
+/// Returns the route of a group's dead-letter topic, and up to `max` of the newest messages in that
+/// topic, newest first. The route and the list are empty if the group exists but has never had a
+/// dead letter.
 ///
 /// Fails if a broker of the route cannot be read.
 async fn newest_dead_letters(
@@ -105,7 +106,8 @@ async fn newest_dead_letters(
         max_scanned: usize::MAX,
         timeout: Duration::MAX,
     };
-    let search = RunningMessageSearch::begin(admin, &route, &topic, criteria, limits, row).await;
+    let search =
+        RunningMessageSearch::begin(admin, &route, &topic, criteria, limits, dead_letter_row).await;
     let results = search.finish(admin).await;
 
     let silent_brokers = results.missing.silent.join(", ");
@@ -143,32 +145,32 @@ pub(crate) async fn run(name_servers: &str, command: DeadLetterCommand) -> Resul
     }
 }
 
-/// Runs `dead-letter resend`. Tries every selected message, and fails at the end if any of them was
-/// not acknowledged.
+/// Runs `dead-letter resend`. Tries to resend every selected message, and fails at the end if the
+/// broker has not acknowledged all of them.
 async fn resend(admin: &AdminClient, args: &DeadLetterResendArgs) -> Result<()> {
     let group = args.group.as_str();
-    let (route, mut rows) = newest_dead_letters(admin, group, usize::MAX).await?;
+    let (route, mut dead_letters) = newest_dead_letters(admin, group, usize::MAX).await?;
 
     // Keep the selected messages. A message that was resent and failed again is stored twice with
     // the same id, so keep only its newest copy.
     let mut selected_ids = BTreeSet::new();
-    rows.retain(|row| {
-        let is_selected = args.all || args.ids.contains(&row.id);
-        is_selected && selected_ids.insert(row.id.clone())
+    dead_letters.retain(|dead_letter| {
+        let is_selected = args.all || args.ids.contains(&dead_letter.id);
+        is_selected && selected_ids.insert(dead_letter.id.clone())
     });
 
     for id in &args.ids {
         ensure!(selected_ids.contains(id), "{group} has no dead letter {id}");
     }
 
-    // The rows are ordered newest first. Resend the oldest message first.
+    // The dead letters are ordered newest first. Resend the oldest one first.
     let mut failure_count = 0;
-    for row in rows.iter().rev() {
-        let id = sanitize(&row.id);
-        match resend_one(admin, args, &route, row).await {
-            Ok((queue, sent)) => {
-                failure_count += usize::from(!sent.is_acknowledged());
-                say!("{}  {id}  {}", sent.status, queue.topic);
+    for dead_letter in dead_letters.iter().rev() {
+        let id = sanitize(&dead_letter.id);
+        match resend_one(admin, args, &route, dead_letter).await {
+            Ok((queue, send_result)) => {
+                failure_count += usize::from(!send_result.is_acknowledged());
+                say!("{}  {id}  {}", send_result.status, queue.topic);
             }
             Err(error) => {
                 failure_count += 1;
@@ -180,9 +182,12 @@ async fn resend(admin: &AdminClient, args: &DeadLetterResendArgs) -> Result<()> 
     ensure!(
         failure_count == 0,
         "{failure_count} of {} were not resent, or not acknowledged",
-        rows.len()
+        dead_letters.len()
     );
-    say!("resent {} of {group}", plural(rows.len(), "dead letter"));
+    say!(
+        "resent {} of {group}",
+        plural(dead_letters.len(), "dead letter")
+    );
     Ok(())
 }
 

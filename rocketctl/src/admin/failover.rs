@@ -80,8 +80,8 @@ pub(crate) fn fixed_roles_error(name: &str) -> anyhow::Error {
 pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> Result<()> {
     args.confirm.confirm_loss(args.accept_loss)?;
 
-    // The argument is either a broker group, or the pod that should become the master. It is looked
-    // up as a pod only if `--to` is absent and no registered group has that name.
+    // `args.group` names either a broker group, or the pod that should become the master. It is
+    // looked up as a pod only if `--to` is absent and no registered group has that name.
     let mut registered_groups = admin.cluster_info().await?.broker_addr_table;
     let pod = if args.to.is_none() && !registered_groups.contains_key(&args.group) {
         names::find(admin, &args.group).await.ok()
@@ -111,9 +111,11 @@ pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> 
         .await;
     }
 
-    // The group is in controller mode, or none of its members could be queried. Members without a
-    // master may not be registered, so look the group up at the controller. Name servers without a
-    // controller reject the request, which is an error only if a member uses a controller.
+    // The group is in controller mode, or none of its members could be queried. A group without a
+    // master may not be registered with the name servers, so look it up at the controller.
+    //
+    // Name servers without a controller reject this request. That rejection is an error only if a
+    // member of the group uses a controller.
     let controller_groups = match admin.controller_groups().await {
         Err(error) if error.code() == Some(REQUEST_CODE_NOT_SUPPORTED) && !modes.has_controller => {
             Vec::new()
@@ -121,7 +123,8 @@ pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> 
         response => response?,
     };
 
-    // If the group is not found, the failure to query one of its members is the more useful error.
+    // If the controller does not know the group and a member could not be queried, report the error
+    // of that query, because it says more than "no such broker".
     let Some((status, new_master)) =
         find_controller_group(&controller_groups, group, requested_member)
     else {
@@ -227,8 +230,9 @@ impl DLedgerReplica {
     }
 }
 
-/// Transfers the leadership of a dledger group to the member `to`, or to any other member, and
-/// waits for the new leader to register. `to` is a member's address, id or pod.
+/// Transfers the leadership of a dledger group, and waits until the new leader has registered with
+/// the name servers. `to` names the new leader by its address, id or pod. If `to` is `None`, any
+/// other member may take over.
 async fn promote_dledger(
     admin: &AdminClient,
     group: &str,
@@ -253,10 +257,10 @@ async fn promote_dledger(
         .map(find_member)
         .transpose()?
         .map(|m| m.status.self_id.as_str());
-    let new_id =
+    let new_leader_id =
         transfer_leadership(admin, &leader.address, target_id, accept_loss, name_of_id).await?;
 
-    if let Ok(new_leader) = find_member(&new_id) {
+    if let Ok(new_leader) = find_member(&new_leader_id) {
         await_registration(admin, group, &new_leader.address).await;
     }
     Ok(())
@@ -292,21 +296,23 @@ fn member_id(status: &BrokerGroupFailoverStatus, name: &str) -> Result<ReplicaId
     })
 }
 
-/// Asks the controller to elect `member` as the master, or the most suitable member if it is
-/// `None`, and prints the result. Returns the master's address.
+/// Asks the controller to elect `member` as the master of `group`, and prints the result. If
+/// `member` is `None`, the controller chooses the most suitable member. Returns the new master's
+/// address.
 pub(crate) async fn elect(
     admin: &AdminClient,
     group: &str,
     member: Option<ReplicaId>,
     accept_loss: bool,
 ) -> Result<String> {
-    // Collect the addresses of the group's members by id, both from the group's state and from the
-    // members' own reports. They serve only to show names, so an error is ignored.
+    // Collect the addresses of the group's members, both from the group's state and from the
+    // members' own reports. The addresses are needed only to print member names, so a failed
+    // request is ignored.
     let groups = admin.controller_groups().await.unwrap_or_default();
-    let mut members = BTreeMap::new();
+    let mut addresses_by_id = BTreeMap::new();
     for status in groups.into_iter().filter(|s| s.broker_name == group) {
-        members.extend(status.state.into_iter().flat_map(|state| state.members));
-        members.extend(
+        addresses_by_id.extend(status.state.into_iter().flat_map(|state| state.members));
+        addresses_by_id.extend(
             status
                 .members
                 .into_iter()
@@ -314,9 +320,10 @@ pub(crate) async fn elect(
         );
     }
 
-    // The controller's texts refer to members as `member ID`. Replace that with their names.
+    // The controller's texts refer to a member as `member <id>`. `with_names` replaces each such
+    // reference with the member's name.
     let with_names = |text: String| {
-        members.iter().fold(text, |text, (id, addresses)| {
+        addresses_by_id.iter().fold(text, |text, (id, addresses)| {
             text.replace(
                 &format!("member {id} "),
                 &format!("{} ", addresses.member_name(*id)),
@@ -343,8 +350,10 @@ pub(crate) async fn elect(
 /// Asks the leader of a dledger group to transfer its leadership, waits for the transfer, and
 /// prints the result. Returns the new leader's id.
 ///
-/// `old_leader_address` is the address of the current leader. `to` is the id of the member that
-/// should take over, or `None` for any other member.
+/// `old_leader_address` is the address of the current leader. `to` is the id of the member
+/// that should take over, or `None` for any other member. `accept_loss` is the option
+/// `--accept-loss`, which is rejected here. `name_of_id` turns a member's id into the name to
+/// print.
 pub(crate) async fn transfer_leadership(
     admin: &AdminClient,
     old_leader_address: &str,
@@ -364,8 +373,8 @@ pub(crate) async fn transfer_leadership(
             .await?;
     }
 
-    // Poll the old leader until it reports its successor. Its `leader_id` is empty while it knows
-    // no leader.
+    // Poll the old leader until it reports the new leader. `leader_id` is empty while the old
+    // leader knows no leader.
     let deadline = Instant::now() + TRANSFER_TIMEOUT;
     loop {
         let status = admin.dledger_status(old_leader_address).await?;
@@ -484,13 +493,14 @@ async fn show_dledger_groups(admin: &AdminClient, output: OutputFormat) -> Resul
     let mut statuses = Vec::new();
     let mut failures = Vec::new();
 
-    for (group, data) in admin.cluster_info().await?.broker_addr_table {
+    for (group, broker_data) in admin.cluster_info().await?.broker_addr_table {
         let mut members = Vec::new();
-        for address in data.broker_addrs.values() {
+        for address in broker_data.broker_addrs.values() {
             match ElectionStatus::of(&probe_client, address).await {
                 Ok(ElectionStatus::DLedger(status)) => {
                     members.push(DLedgerReplica::new(admin, address, *status).await);
                 }
+                // This broker is not a dledger member.
                 Ok(_) => {}
                 Err(error) => failures.push(error.to_string()),
             }
@@ -535,24 +545,26 @@ fn groups_text(groups: &[BrokerGroupFailoverStatus]) -> String {
         let name = &status.broker_name;
         let state = status.state.as_ref();
 
-        // A new group has no state yet, so the cells that come from the state are empty.
-        let state_text =
-            |text: fn(&BrokerGroupState) -> String| state.map(text).unwrap_or_default();
+        // A new group has no state yet. `state_cell` formats a cell from the state, or returns an
+        // empty cell if there is no state.
+        let state_cell = |format_cell: fn(&BrokerGroupState) -> String| {
+            state.map(format_cell).unwrap_or_default()
+        };
         let master = match &status.problem {
             Some(problem) => {
                 problems += &format!("{name} has no master: {problem}\n");
                 "none".to_owned()
             }
-            None => state_text(|state| table_name(state, state.master)),
+            None => state_cell(|state| table_name(state, state.master)),
         };
 
-        let epoch = state_text(|state| state.epoch.to_string());
+        let epoch = state_cell(|state| state.epoch.to_string());
         table.row([
             name.clone(),
             epoch,
             master,
-            state_text(in_sync_text),
-            state_text(election_text),
+            state_cell(in_sync_text),
+            state_cell(election_text),
         ]);
     }
 

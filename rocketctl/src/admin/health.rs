@@ -65,7 +65,8 @@ fn print(health: &ClusterHealth) {
         name_servers.expected
     );
 
-    // The list of brokers comes from the name servers, so it is unknown if none of them responds.
+    // The list of brokers comes from the name servers, so the list is unknown if no name server
+    // responds.
     if name_servers.online == 0 {
         say!("Brokers:       unknown");
     } else {

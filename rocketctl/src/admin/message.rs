@@ -162,8 +162,10 @@ fn print_consumption(groups: &[MessageConsumption]) {
 /// Prints the fields of a message, one on each line.
 fn print(message: &MessageExt) {
     let property = |name: &str| message.properties.get(name).cloned().unwrap_or_default();
-    let host = message.store_host.to_string();
-    let broker = local_pod_at(&host).unwrap_or(host);
+
+    // If the broker is a pod of a local cluster, show the pod's name instead of its address.
+    let store_address = message.store_host.to_string();
+    let broker = local_pod_at(&store_address).unwrap_or(store_address);
 
     let rows = [
         ("Id:", message.unique_id().to_owned()),

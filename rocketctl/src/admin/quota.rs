@@ -260,15 +260,18 @@ fn describe(quota: Quota) -> String {
     quota.limits().map(limit).collect::<Vec<_>>().join(" ")
 }
 
-/// Runs `quota list`: shows every user, topic and group that has a quota, once for each master.
+/// Runs `quota list`: shows every user, topic and consumer group that has a quota. Each master has
+/// its own quotas, so the list has separate rows for each master.
 async fn list(global: &GlobalArgs, args: QuotaListArgs) -> Result<()> {
     let (admin, masters) = masters(global, &args.target).await?;
 
-    // Each entry is the owner's scope, the owner's name, its quota, and the broker's name.
+    // Each entry is `(scope, name, quota, broker)`. The scope says whether `name` is the name of a
+    // user, a topic or a group.
     let mut quotas = Vec::new();
     for master in &masters {
         let broker = name_at(&admin, master).await;
-        for user in admin.users(master, "").await? {
+        let any_name = "";
+        for user in admin.users(master, any_name).await? {
             let quota = user.quota.unwrap_or_default();
             quotas.push((
                 QuotaScope::User.noun(),

@@ -364,8 +364,8 @@ pub(crate) fn default_config(topic: &str) -> TopicConfig {
     TopicConfig::new(topic, DEFAULT_QUEUES, PERM_READ | PERM_WRITE)
 }
 
-/// Runs `topic create`: creates the topic on the selected masters, or changes its settings on those
-/// that have it already.
+/// Runs `topic create` on the selected masters. A master that lacks the topic creates it. A master
+/// that already has the topic changes the topic's settings.
 async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
     let topic = &args.topic;
     check_name(topic)?;
@@ -379,9 +379,10 @@ async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
         "no master is registered on which the topic could be created"
     );
 
-    // The patch has only the options that were given. `--perm` is `r`, `w` or `rw`, and each letter
-    // adds one permission bit.
+    // `--perm` is `r`, `w` or `rw`, and each letter adds one permission bit.
     let perm_bit = |letter| if letter == 'r' { PERM_READ } else { PERM_WRITE };
+
+    // The patch contains only the options that were given on the command line.
     let patch = TopicConfigPatch {
         read_queues: args.read_queues.or(args.queues).map(i32::from),
         write_queues: args.write_queues.or(args.queues).map(i32::from),
@@ -415,7 +416,8 @@ async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
         args.confirm.confirm(MessageLoss::Hidden, &effect)?;
     }
 
-    // Print the brokers that have saved the topic before reporting any failure.
+    // Apply the changes. If some brokers fail, first print the brokers that have saved the topic,
+    // and only then return the error.
     let report = admin.apply_topic_changes(&changes).await;
     for (change, result) in changes.iter().zip(&report.broker_results) {
         if result.is_ok() {

@@ -178,7 +178,7 @@ fn parse_resource_name<'a>(option: &str, text: &'a str) -> Result<&'a str> {
 fn permissions(args: &UserCreateArgs) -> Result<Vec<PolicyEntryInfo>> {
     /// Consumers need `Get` to query the minimum and maximum offsets of a queue.
     const CONSUMER_ACTIONS: [&str; 2] = ["Sub", "Get"];
-    let allow = |resource, actions: &[&str]| PolicyEntryInfo {
+    let allow_entry = |resource, actions: &[&str]| PolicyEntryInfo {
         actions: actions.iter().map(|action| (*action).to_owned()).collect(),
         decision: "Allow".to_owned(),
         resource,
@@ -188,7 +188,7 @@ fn permissions(args: &UserCreateArgs) -> Result<Vec<PolicyEntryInfo>> {
     let mut entries: Vec<PolicyEntryInfo> = Vec::new();
     for value in &args.publish {
         let topic = parse_resource_name("--publish", value)?;
-        entries.push(allow(format!("Topic:{topic}"), &["Pub"]));
+        entries.push(allow_entry(format!("Topic:{topic}"), &["Pub"]));
     }
 
     for value in &args.consume {
@@ -198,26 +198,28 @@ fn permissions(args: &UserCreateArgs) -> Result<Vec<PolicyEntryInfo>> {
         let topic = parse_resource_name("--consume", topic_text)?;
         let group = parse_resource_name("--consume", group_text)?;
 
-        // The topic may have an entry already. An entry from `--publish` gains the consumer's
-        // actions, and one from an earlier `--consume` has them.
+        // The topic may have an entry already, from `--publish` or from an earlier `--consume`.
         let topic_resource = format!("Topic:{topic}");
         match entries
             .iter_mut()
             .find(|entry| entry.resource == topic_resource)
         {
-            Some(entry) if entry.actions == ["Pub"] => {
-                entry.actions.extend(CONSUMER_ACTIONS.map(str::to_owned));
+            Some(publish_entry) if publish_entry.actions == ["Pub"] => {
+                publish_entry
+                    .actions
+                    .extend(CONSUMER_ACTIONS.map(str::to_owned));
             }
+            // An earlier `--consume` has already granted the consumer actions.
             Some(_) => {}
-            None => entries.push(allow(topic_resource, &CONSUMER_ACTIONS)),
+            None => entries.push(allow_entry(topic_resource, &CONSUMER_ACTIONS)),
         }
 
         // Allow the consumer group, and also `TOOLS_GROUP`, which the tools and the console use to
         // read messages.
-        for (name, actions) in [(group, &CONSUMER_ACTIONS[..]), (TOOLS_GROUP, &["Sub"])] {
-            let group_resource = format!("Group:{name}");
+        for (group_name, actions) in [(group, &CONSUMER_ACTIONS[..]), (TOOLS_GROUP, &["Sub"])] {
+            let group_resource = format!("Group:{group_name}");
             if !entries.iter().any(|entry| entry.resource == group_resource) {
-                entries.push(allow(group_resource, actions));
+                entries.push(allow_entry(group_resource, actions));
             }
         }
     }
@@ -227,54 +229,55 @@ fn permissions(args: &UserCreateArgs) -> Result<Vec<PolicyEntryInfo>> {
 
 /// Returns `new_entries`, each merged with the user's existing entry for the same resource.
 ///
-/// The broker replaces an existing entry for the same resource, so a new entry must keep the
-/// actions and source addresses of the entry that it replaces. Fails if the existing entry denies
-/// access.
+/// The broker replaces an existing entry by a new entry for the same resource. The merged entry
+/// therefore keeps the existing entry's actions and source addresses. Fails if an existing entry
+/// denies access to the resource.
 fn merge_permissions(
     existing_acl: Option<AclInfo>,
     new_entries: &[PolicyEntryInfo],
 ) -> Result<Vec<PolicyEntryInfo>> {
-    let mut entries = new_entries.to_vec();
+    let mut merged_entries = new_entries.to_vec();
 
-    // New entries go into the user's custom policy, so they replace nothing in the default policy.
+    // Skip the user's default policy. New entries go into the custom policy, so they can only
+    // replace entries of that policy.
     let policies = existing_acl.into_iter().flat_map(|acl| acl.policies);
     let custom_policies =
         policies.filter(|policy| policy.policy_type.as_deref() != Some("Default"));
 
-    for mut old_entry in custom_policies.flat_map(|policy| policy.entries) {
-        let Some(new_entry) = entries
+    for mut existing_entry in custom_policies.flat_map(|policy| policy.entries) {
+        let Some(new_entry) = merged_entries
             .iter_mut()
-            .find(|e| e.resource == old_entry.resource)
+            .find(|e| e.resource == existing_entry.resource)
         else {
             continue;
         };
-        if old_entry.decision != new_entry.decision {
+        if existing_entry.decision != new_entry.decision {
             bail!(
                 "the user exists and is denied {}: remove that with `mqadmin deleteAcl` first",
-                old_entry.resource
+                existing_entry.resource
             );
         }
 
-        // Keep the old entry, and append the actions that it lacks.
+        // The merged entry is the existing entry, plus the new actions that it lacks.
         new_entry
             .actions
-            .retain(|action| !old_entry.actions.contains(action));
-        old_entry.actions.append(&mut new_entry.actions);
-        *new_entry = old_entry;
+            .retain(|action| !existing_entry.actions.contains(action));
+        existing_entry.actions.append(&mut new_entry.actions);
+        *new_entry = existing_entry;
     }
 
-    Ok(entries)
+    Ok(merged_entries)
 }
 
-/// Runs `user create`: creates the user on each selected master, and adds the requested permissions
-/// to any that the user has there.
+/// Runs `user create`: creates the user on each selected master, and grants the requested
+/// permissions. Permissions that the user already has on a master are kept.
 async fn create(global: &GlobalArgs, args: UserCreateArgs) -> Result<()> {
     if args.user.trim().is_empty() || args.user.trim() != args.user {
         bail!("{:?} is not the name of a user", args.user);
     }
 
-    let entries = permissions(&args)?;
-    let info = UserInfo {
+    let requested_permissions = permissions(&args)?;
+    let user_info = UserInfo {
         username: args.user.clone(),
         password: Some(password(&args)?),
         user_type: Some(if args.is_super { "Super" } else { "Normal" }.to_owned()),
@@ -285,13 +288,13 @@ async fn create(global: &GlobalArgs, args: UserCreateArgs) -> Result<()> {
     let (admin, masters) = masters(global, &args.target).await?;
     for master in masters {
         // Creating the user succeeds even if it already exists with the same password and type.
-        admin.create_user(&master, &info).await?;
-        if !entries.is_empty() {
+        admin.create_user(&master, &user_info).await?;
+        if !requested_permissions.is_empty() {
             let existing_acl = admin.acl(&master, &subject).await?;
             let acl = AclInfo {
                 subject: Some(subject.clone()),
                 policies: vec![PolicyInfo {
-                    entries: merge_permissions(existing_acl, &entries)?,
+                    entries: merge_permissions(existing_acl, &requested_permissions)?,
                     policy_type: None,
                 }],
             };
@@ -333,13 +336,15 @@ fn auth_disabled_reason(config: &BTreeMap<String, String>) -> Option<&'static st
 
 /// Runs `user list`: shows each user with its permissions, once for each master.
 async fn list(global: &GlobalArgs, args: UserListArgs) -> Result<()> {
+    const NO_FILTER: &str = "";
+
     let (admin, masters) = masters(global, &args.target).await?;
 
     let mut users = Vec::new();
     for master in &masters {
-        let acls = admin.acls(master, "", "").await?;
+        let acls = admin.acls(master, NO_FILTER, NO_FILTER).await?;
         let broker = name_at(&admin, master).await;
-        for user in admin.users(master, "").await? {
+        for user in admin.users(master, NO_FILTER).await? {
             let subject = format!("User:{}", user.username);
             let user_acls = acls
                 .iter()
@@ -360,7 +365,7 @@ async fn list(global: &GlobalArgs, args: UserListArgs) -> Result<()> {
     args.output.show(&json_rows, || {
         let mut table = TextTable::new(["USER", "TYPE", "STATUS", "PERMISSIONS", "BROKER"]);
         for (broker, user, policies) in &users {
-            let entries: Vec<String> = policies
+            let permissions: Vec<String> = policies
                 .iter()
                 .flat_map(|policy| &policy.entries)
                 .map(|entry| {
@@ -376,7 +381,7 @@ async fn list(global: &GlobalArgs, args: UserListArgs) -> Result<()> {
                 user.username.clone(),
                 user.user_type.clone().unwrap_or_default(),
                 user.user_status.clone().unwrap_or_default(),
-                entries.join("; "),
+                permissions.join("; "),
                 broker.clone(),
             ]);
         }

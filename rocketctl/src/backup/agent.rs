@@ -198,10 +198,10 @@ impl AgentState {
     }
 
     /// Registers a request for a named backup, or returns the progress of an earlier request with
-    /// the same name and id. Returns `None` if too many requests are pending.
+    /// the same backup name and requester id. Returns `None` if too many requests are pending.
     ///
-    /// The requester polls by repeating its request. The response has no backup until the backup
-    /// loop has made it.
+    /// The requester polls by repeating its request. The `backup` of the response is `None` until
+    /// the agent has made the backup.
     fn request_backup(
         &self,
         name: &str,
@@ -224,7 +224,7 @@ impl AgentState {
             return Some(NamedBackupResponse { backup, error });
         }
 
-        // Make room by forgetting the completed requests.
+        // If the table of requests is full, make room by forgetting the completed requests.
         if status.named_backups.len() >= MAX_NAMES {
             status
                 .named_backups
@@ -281,7 +281,8 @@ impl AgentState {
             .fold(planned, Duration::min)
     }
 
-    /// Returns the `/metrics` page of the backups and, if they are enabled, of the drills.
+    /// Returns the `/metrics` page, with the metrics of the backups and, if restore drills are
+    /// enabled, of the drills.
     fn metrics(&self) -> String {
         let status = self.status.lock();
         let mut page = MetricsPage::new(MetricLabels::new());
@@ -356,12 +357,14 @@ pub(super) fn metrics() -> String {
     state.metrics()
 }
 
-/// Runs the agent: makes a backup at the interval `every`, runs the drills and serves HTTP, until
-/// the process gets SIGTERM. A sidecar then makes one final backup.
-pub(super) async fn run(args: &BackupCreateArgs, every: Duration) -> Result<()> {
+/// Runs the backup agent until the process gets SIGTERM. The agent makes a backup every
+/// `backup_interval`, runs restore drills (trial restores), and serves HTTP.
+///
+/// If the agent is a broker's sidecar, it makes one final backup after SIGTERM.
+pub(super) async fn run(args: &BackupCreateArgs, backup_interval: Duration) -> Result<()> {
     let mut repository = ReloadingBackupRepository::new(&args.to);
-    // Fail early on an unusable repository, except in a sidecar, whose exit would make the broker's
-    // pod unready.
+    // Fail early if the repository is unusable. A sidecar skips this check, because its exit would
+    // make the broker's pod unready.
     if !args.sidecar {
         repository.current()?;
     }
@@ -372,18 +375,18 @@ pub(super) async fn run(args: &BackupCreateArgs, every: Duration) -> Result<()> 
         signal(SignalKind::terminate()).context("cannot install the handler for SIGTERM")?;
 
     let secret = std::env::var(SECRET).ok().filter(|text| !text.is_empty());
-    let shared = Arc::new(AgentState {
-        request_signing_key: secret.map(|text| SigningKey::new(&text)),
-        store_root: args.store.clone(),
-        drills: args
-            .drill_every
-            .zip(args.drill_dir.clone())
-            .map(|(every, directory)| RestoreDrillScheduler::new(every, directory)),
-        ..AgentState::default()
-    });
+    let shared =
+        Arc::new(AgentState {
+            request_signing_key: secret.map(|text| SigningKey::new(&text)),
+            store_root: args.store.clone(),
+            drills: args.drill_every.zip(args.drill_dir.clone()).map(
+                |(drill_interval, directory)| RestoreDrillScheduler::new(drill_interval, directory),
+            ),
+            ..AgentState::default()
+        });
     {
         let mut status = shared.status.lock();
-        status.interval = every;
+        status.interval = backup_interval;
         status.started_ms = now_ms();
         status.repository_url.clone_from(&args.to);
     }
@@ -401,10 +404,10 @@ pub(super) async fn run(args: &BackupCreateArgs, every: Duration) -> Result<()> 
     };
 
     // Backups and drills run forever, so only the signal ends the `select!`.
-    let backups = agent.run_periodically(args, every);
+    let backups = agent.run_periodically(args, backup_interval);
     let drills = async {
         if let Some(drills) = &shared.drills {
-            drills.run(&args.to, every).await;
+            drills.run(&args.to, backup_interval).await;
         }
     };
     tokio::select! {
@@ -520,7 +523,8 @@ impl BackupAgent {
         Ok(())
     }
 
-    /// Makes a backup, and gives it the names of the requests that were due when it started.
+    /// Makes a backup. If requests for a named backup were due when the backup started, the backup
+    /// gets each of the requested names.
     async fn back_up(&mut self) -> Result<(), BackupError> {
         self.shared.status.lock().last_attempt_at = Some(Instant::now());
         let repository = &self.repository.current()?;
@@ -539,7 +543,8 @@ impl BackupAgent {
         // again.
         report(&outcome, had_error);
 
-        // A store that lags behind its backup has produced no new backup to name.
+        // If the store's log is shorter than the log in the repository, nothing was saved. There is
+        // then no new backup to name.
         if outcome.lagging_store_end_phy_offset.is_some() {
             return Ok(());
         }
@@ -552,21 +557,22 @@ impl BackupAgent {
         Ok(())
     }
 
-    /// Gives `name` to the backup that was just made, unless the name is in use, and records the
-    /// outcome for the requester.
+    /// Gives `name` to the backup that was just made, unless another backup has that name. Records
+    /// the outcome in the agent's status, where the requester polls for it.
     async fn name_backup(
         &self,
         repository: &BackupRepository,
         name: &str,
         params: &CreateBackupQueryParams,
     ) -> Result<(), BackupError> {
+        // `named_backup` is `None` if another backup keeps the name.
         let named_backup = match repository.named(name).await? {
-            // An earlier process has already fulfilled this request.
+            // The request was already fulfilled before the agent restarted.
             Some(existing) if existing.requester_id == params.id => Some(existing),
-            // Another backup holds the name, and has not expired. Leave the name with that backup,
-            // which could otherwise be pruned. `None` records that the name is taken.
+            // Another backup holds the name and has not expired. That backup keeps the name,
+            // because without a name it could be pruned.
             Some(existing) if existing.keep_until.is_none_or(|until| until > now_ms()) => None,
-            // The name is free, or its backup has expired.
+            // The name is free, or the backup that holds the name has expired.
             _ => {
                 let keep_until = params.keep_seconds.map(|s| now_ms() + i64::from(s) * 1_000);
                 Some(
@@ -577,7 +583,8 @@ impl BackupAgent {
             }
         };
 
-        // Another request for the same name may have replaced this one in the meantime.
+        // Record the outcome, unless a newer request for the same name has replaced this request in
+        // the meantime.
         let mut status = self.shared.status.lock();
         if let Some(entry) = status.named_backups.get_mut(name)
             && entry.request == *params

@@ -226,11 +226,14 @@ impl RestoreDrillScheduler {
         Ok(())
     }
 
-    /// Runs a drill if one is due. Returns the time until the next drill, or `None` if there is no
-    /// backup to restore yet.
+    /// Runs a *drill*, which is a trial restore of the newest backup, if one is due. Returns the
+    /// time until the next drill, or `None` if there is no backup to restore yet.
     ///
     /// A failed drill is recorded in the history. `Err` means that the history could not be saved.
-    async fn drill_if_due(&self, from: &BackupRepository) -> Result<Option<Duration>, BackupError> {
+    async fn drill_if_due(
+        &self,
+        repository: &BackupRepository,
+    ) -> Result<Option<Duration>, BackupError> {
         let mut history = self.history.lock().clone();
         let due_in = history.due_in(self.interval, now_ms());
         if !due_in.is_zero() {
@@ -239,7 +242,7 @@ impl RestoreDrillScheduler {
 
         // The first drill waits until there is a backup with something in its log.
         if history.began.is_none() {
-            match backup::log_manifest(from, &RestorePoint::Newest).await {
+            match backup::log_manifest(repository, &RestorePoint::Newest).await {
                 Ok(newest) if newest.log.is_empty() => return Ok(None),
                 Err(error) if error.is_absence() => return Ok(None),
                 // On any other error, run the drill, which then fails and reports the error.
@@ -247,12 +250,13 @@ impl RestoreDrillScheduler {
             }
         }
 
-        // Save the start first, so that the next process notices if the drill is interrupted.
+        // Save the start time before the drill runs. If this process dies during the drill, its
+        // successor then sees that the drill was interrupted.
         history.begin(now_ms());
-        from.put_note(NOTE, &history).await?;
+        repository.put_note(NOTE, &history).await?;
 
         self.running.store(true, Ordering::Relaxed);
-        let outcome = drill(from, &self.scratch_directory).await;
+        let outcome = drill(repository, &self.scratch_directory).await;
         self.running.store(false, Ordering::Relaxed);
         match &outcome {
             Ok(summary) => tell!("{}  restore drill: {summary}", time(now_ms())),
@@ -264,7 +268,7 @@ impl RestoreDrillScheduler {
 
         history.end(outcome.err().map(|error| format!("{error:#}")), now_ms());
         self.history.lock().clone_from(&history);
-        from.put_note(NOTE, &history).await?;
+        repository.put_note(NOTE, &history).await?;
         Ok(Some(history.due_in(self.interval, now_ms())))
     }
 }
@@ -316,21 +320,28 @@ impl Drop for ScratchDirectory {
     }
 }
 
-/// Runs one drill in a scratch directory under `directory`: restores the newest backup, starts a
-/// broker on it, and reads its queues. Returns a summary for the log, or the reason why the drill
-/// has failed.
-async fn drill(from: &BackupRepository, directory: &Path) -> Result<String> {
+/// Runs one drill: restores the newest backup into a scratch directory under `directory`, starts a
+/// broker on the restored store, and reads the broker's queues. Returns a summary for the log, or
+/// the reason why the drill has failed.
+async fn drill(repository: &BackupRepository, directory: &Path) -> Result<String> {
     let scratch = ScratchDirectory::create(directory)?;
-    let newest = backup::log_manifest(from, &RestorePoint::Newest).await?;
+    let newest = backup::log_manifest(repository, &RestorePoint::Newest).await?;
     scratch.ensure_room(&newest)?;
 
-    // The backup of a dledger group is restored as the only member of a new group.
+    // If the backup comes from a dledger group, the restored broker becomes the only member of a
+    // new group.
     let member_id = newest.dledger.then(|| names::member_id(0));
     let store = scratch.0.join("store");
-    let restored =
-        backup::restore(from, &store, RestorePoint::Newest, member_id.as_deref()).await?;
+    let restored = backup::restore(
+        repository,
+        &store,
+        RestorePoint::Newest,
+        member_id.as_deref(),
+    )
+    .await?;
 
-    // The broker gets a name server of its own, so that no client of the real cluster finds it.
+    // The broker gets a name server of its own, so that no client of the real cluster finds the
+    // broker. With port 0, the system chooses a free port.
     let name_server = namesrv::NameServer::start(namesrv::NamesrvConfig {
         bind_address: Ipv4Addr::LOCALHOST.to_string(),
         listen_port: 0,
@@ -388,15 +399,16 @@ struct DrillBroker {
 }
 
 impl DrillBroker {
-    /// Returns the configuration of the drill's broker, whose only user is `user`. For a dledger
-    /// store, `member` is the broker's id as the only member of its group.
+    /// Returns the configuration of the broker that a drill starts on the restored `store`. `user`
+    /// is the broker's only user. `member_id` is set if the store comes from a dledger group. The
+    /// broker then forms a group of one, with that id.
     fn config(
         store: &Path,
-        member: Option<&str>,
+        member_id: Option<&str>,
         name_servers: &str,
         user: &security::SecretData,
     ) -> Result<Vec<(&'static str, String)>> {
-        let mut keys = vec![
+        let mut settings = vec![
             ("brokerName", NAME.to_owned()),
             ("namesrvAddr", name_servers.to_owned()),
             ("storePathRootDir", store.display().to_string()),
@@ -410,12 +422,12 @@ impl DrillBroker {
             ("initAuthenticationUser", json!(user).to_string()),
         ];
 
-        // A dledger member needs a peer address even if it is alone, and credentials for requests
-        // between members. The listener only finds a free port, and is closed at once.
-        if let Some(id) = member {
+        // Even a lone dledger member needs a peer address, and credentials for requests between
+        // members. The `TcpListener` serves only to find a free port, and is closed at once.
+        if let Some(id) = member_id {
             let free_address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
             let account = json!({"accessKey": NAME, "secretKey": user[security::PASSWORD]});
-            keys.extend([
+            settings.extend([
                 (security::BROKERS_USER, account.to_string()),
                 ("enableDLegerCommitLog", "true".to_owned()),
                 ("dLegerGroup", NAME.to_owned()),
@@ -423,18 +435,19 @@ impl DrillBroker {
                 ("dLegerPeers", format!("{id}-{free_address}")),
             ]);
         }
-        Ok(keys)
+        Ok(settings)
     }
 
-    /// Starts the broker. For a dledger store, `member` is its id as the only member of its group.
-    fn start(store: &Path, member: Option<&str>, name_servers: &str) -> Result<Self> {
+    /// Starts a broker process on the restored `store`. `member_id` is set if the store comes from
+    /// a dledger group. The broker then forms a group of one, with that id.
+    fn start(store: &Path, member_id: Option<&str>, name_servers: &str) -> Result<Self> {
         let user = security::user(NAME, crate::state::secrets::random()?);
-        let environment = Self::config(store, member, name_servers, &user)?
+        let environment = Self::config(store, member_id, name_servers, &user)?
             .into_iter()
             .map(|(key, value)| (environment_name(key), value));
 
-        // Run this program as `mqbroker`, configured only through its environment. `SUPERVISED`
-        // makes the broker exit if this process dies.
+        // Run the current executable as `mqbroker`, configured only through environment variables.
+        // The variable `SUPERVISED` makes the broker exit if the current process dies.
         let log = store.with_extension("log");
         let log_file =
             File::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
@@ -501,8 +514,8 @@ impl DrillBroker {
         }
     }
 
-    /// Checks that the broker has kept the whole log, and reads the first and the last message of
-    /// each queue. Returns the number of messages.
+    /// Checks that the broker has recovered the whole restored log, and reads the first and the
+    /// last message of each queue. Returns the total number of messages in the queues.
     ///
     /// `saved_end` is the end offset of the log in the backup. The broker's recovery cuts off a
     /// corrupted tail, so a shorter log means that the backup is damaged.
@@ -514,7 +527,9 @@ impl DrillBroker {
         );
 
         let admin = &self.admin;
-        let response = admin.user_topics(&broker, None).await?;
+        // Without a known version of the topic table, the broker always returns its topics.
+        let known_version = None;
+        let response = admin.user_topics(&broker, known_version).await?;
         let topics = response.unwrap_or_default().topic_config_table;
 
         let mut message_count = 0;
@@ -527,9 +542,11 @@ impl DrillBroker {
                     continue;
                 }
 
+                let max_messages = 1;
                 for offset in [min_offset, max_offset - 1] {
-                    let (pulled_messages, _) =
-                        admin.pull(&broker, topic, queue_id, offset, 1).await?;
+                    let (pulled_messages, _) = admin
+                        .pull(&broker, topic, queue_id, offset, max_messages)
+                        .await?;
                     ensure!(
                         !pulled_messages.is_empty(),
                         "message {offset} of queue {queue_id} of {topic} cannot be read"

@@ -232,12 +232,12 @@ async fn verify(args: &BackupVerifyArgs) -> Result<()> {
 /// Runs `backup restore`, and prints how to start a broker on the restored store.
 async fn restore(args: &BackupRestoreArgs) -> Result<()> {
     let repository = BackupRepository::open(&args.from)?.with_progress(draw_progress);
-    let point = point(args.at, args.name.as_ref());
-    let member = args.member.as_deref();
+    let restore_point = point(args.at, args.name.as_ref());
+    let member_id = args.member.as_deref();
 
-    // The backup of a dledger group cannot be restored without a member id (`OfGroup`), so point
-    // the user to that option.
-    let outcome = match backup::restore(&repository, &args.to, point, member).await {
+    // The error `OfGroup` means that the backup comes from a dledger group, and cannot be restored
+    // without a member id. Tell the user about the option `--member`.
+    let outcome = match backup::restore(&repository, &args.to, restore_point, member_id).await {
         Err(error @ backup::BackupError::OfGroup { .. }) => {
             return Err(error).context("add --member n0 for the member n0 of a new group");
         }
@@ -253,7 +253,7 @@ async fn restore(args: &BackupRestoreArgs) -> Result<()> {
     );
 
     // Tell the user what to do next.
-    match member {
+    match member_id {
         None => say!(
             "start a broker with storePathRootDir={}, under any brokerName",
             directory.display()
@@ -267,8 +267,9 @@ async fn restore(args: &BackupRestoreArgs) -> Result<()> {
     Ok(())
 }
 
-/// Runs `backup prune`: removes the name that `--name` gives from its backup, and then deletes the
-/// backups that `--keep` no longer requires.
+/// Runs `backup prune`. With `--name`, removes that name from the backup that has it, so that the
+/// backup is no longer protected. With `--keep`, then deletes the backups that are not needed to
+/// restore to a time within that period.
 async fn prune(args: &BackupPruneArgs) -> Result<()> {
     let repository = BackupRepository::open(&args.from)?;
     let cutoff_ms = args.keep.map(before);
@@ -306,8 +307,9 @@ async fn prune(args: &BackupPruneArgs) -> Result<()> {
     Ok(())
 }
 
-/// Runs `backup create`: makes one backup, and then names it and prunes old ones if the options say
-/// so. With `--every`, runs the agent instead.
+/// Runs `backup create`: makes one backup. With `--name`, the new backup then gets that name. With
+/// `--keep`, older backups are then deleted. With `--every`, the backup agent runs instead, which
+/// makes backups periodically.
 async fn create(args: &BackupCreateArgs) -> Result<()> {
     if args.keep.is_some() {
         let effect = format!("this deletes the older backups in {}", args.to);
@@ -331,19 +333,21 @@ async fn create(args: &BackupCreateArgs) -> Result<()> {
     report(&outcome, report_unchanged);
 
     if let Some(name) = &args.name {
-        // A store that lags behind its backup has produced no new backup to name.
+        // If the store's log ends before its existing backup does, no new backup was made, so there
+        // is nothing to name.
         ensure!(
             outcome.lagging_store_end_phy_offset.is_none(),
             "there is no backup {name}: the broker is still copying its log, or it is a new broker that uses the backup directory of another broker"
         );
-        let requester_id = "";
+        let requester_id = ""; // No requester needs to recognize this backup later.
         let keep_until = None; // The name never expires.
         source
             .name(&repository, name, requester_id, keep_until)
             .await?;
     }
     if let Some(keep) = args.keep {
-        source.prune(&repository, before(keep), now_ms()).await?;
+        let cutoff_ms = before(keep);
+        source.prune(&repository, cutoff_ms, now_ms()).await?;
     }
     Ok(())
 }

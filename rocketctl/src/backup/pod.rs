@@ -89,7 +89,8 @@ impl RestorePodFromBackupArgs {
 
     /// Asks each other member of a group once whether it has data, and combines the responses.
     async fn query_peer_data(&self, namespace: &str, group: i32) -> Result<PeerData> {
-        // The two lists are parallel: the numbers of the groups, and how many members each has.
+        // The operator publishes two parallel lists: the numbers that identify the broker groups,
+        // and the member count of each group.
         let group_numbers = self.read_numbers(GROUPS_KEY)?;
         let member_counts = self.read_numbers(MEMBERS_KEY)?;
         let (_, member_count) = group_numbers
@@ -98,7 +99,8 @@ impl RestorePodFromBackupArgs {
             .find(|(number, _)| *number == group)
             .context("the operator has not yet published the number of members of this group")?;
 
-        // This pod has the ordinal 0, so the other members start at 1.
+        // Only the pod with ordinal 0 runs this query, so the other members start at ordinal 1.
+        // `self.members` may override their addresses, in the same order.
         let requests = (1..member_count)
             .enumerate()
             .map(async |(index, ordinal): (usize, i32)| {
@@ -116,7 +118,8 @@ impl RestorePodFromBackupArgs {
                 }
             });
 
-        // One member with data decides. Failing that, one unknown member makes the result unknown.
+        // Combine the responses by their precedence: `Present` outranks `Unknown`, which outranks
+        // `Absent`.
         let responses = join_all(requests).await;
         Ok(responses.into_iter().max().unwrap_or(PeerData::Absent))
     }
@@ -136,11 +139,12 @@ enum PeerData {
 
 /// Restores the store of a pod, unless the pod already has one.
 ///
-/// In a master-slave group, only the first broker is restored, and its slaves copy everything from
-/// it. In a dledger group, every member is restored.
+/// In a master-slave group, only the first member (ordinal 0) is restored, and its slaves copy
+/// everything from it. In a dledger group, every member is restored.
 ///
-/// With `--when-empty`, only the first member is restored in a dledger group too. The other members
-/// then always start and can be queried, and only one member makes the decision.
+/// With `--when-empty`, only the first member is restored even in a dledger group. That member asks
+/// the others whether they have data, so the others must start without waiting for a restore. This
+/// also leaves the decision to a single member.
 pub(super) async fn restore(args: &RestorePodFromBackupArgs) -> Result<()> {
     if backup::has_store(&args.to)? {
         say!("{} has a store already", args.to.display());
@@ -163,18 +167,18 @@ pub(super) async fn restore(args: &RestorePodFromBackupArgs) -> Result<()> {
     }
 
     let point = point(args.at, args.name.as_ref());
-    let Some(from) = wait_for_backup(args, group, &point, has_cluster_started).await? else {
+    let Some(repository) = wait_for_backup(args, group, &point, has_cluster_started).await? else {
         return Ok(());
     };
 
-    // Record the time before restoring, so that a crash cannot leave a restored store without this
-    // record.
-    let time_file = args.to.with_extension(RESTORED_EXTENSION);
-    crate::state::replace(&time_file, now_ms().to_string().as_bytes())
-        .with_context(|| format!("cannot write {}", time_file.display()))?;
+    // Write the time of the restore to a marker file. Do so before restoring, so that a crash
+    // cannot leave a restored store without its marker file.
+    let marker_file = args.to.with_extension(RESTORED_EXTENSION);
+    crate::state::replace(&marker_file, now_ms().to_string().as_bytes())
+        .with_context(|| format!("cannot write {}", marker_file.display()))?;
 
     let member = args.dledger.then(|| names::member_id(ordinal));
-    let restored = backup::restore(&from, &args.to, point, member.as_deref()).await?;
+    let restored = backup::restore(&repository, &args.to, point, member.as_deref()).await?;
     say!(
         "restored {}, with the topics, consumer groups and consumer offsets of {}",
         size(restored.restored_bytes),
@@ -183,8 +187,9 @@ pub(super) async fn restore(args: &RestorePodFromBackupArgs) -> Result<()> {
     Ok(())
 }
 
-/// Returns the backup to restore. With `--when-empty`, first waits until all other members have
-/// confirmed that they have no data, and fails if that takes longer than [`MEMBERS_TIMEOUT`].
+/// Returns the backup to restore for the broker group `group`. With `--when-empty`, first waits
+/// until all other members of the group have confirmed that they have no data, and fails if that
+/// takes longer than [`MEMBERS_TIMEOUT`].
 ///
 /// Returns `None`, after printing the reason, if nothing should be restored: another member has
 /// data, or the group has no backup.
@@ -197,7 +202,8 @@ async fn wait_for_backup(
     let mut chosen_backup = None;
     let started_at = Instant::now();
     loop {
-        // Ask the members first, so that a group with data does not depend on the object store.
+        // Query the other members before looking for a backup. A group that has data can then start
+        // even if the object store is unavailable.
         let peer_data = match &args.when_empty {
             Some(namespace) => args.query_peer_data(namespace, group).await?,
             None => PeerData::Absent,
@@ -207,7 +213,8 @@ async fn wait_for_backup(
             return Ok(None);
         }
 
-        // Choose the backup only once. If there is none, the other members no longer matter.
+        // Choose the backup only in the first iteration. Without a backup, there is nothing to
+        // restore, and so no reason to wait for the other members.
         if chosen_backup.is_none() {
             chosen_backup = choose_backup(args, group, point, has_cluster_started).await?;
         }
@@ -219,8 +226,8 @@ async fn wait_for_backup(
             return Ok(None);
         }
 
-        // If all members have confirmed that they are empty, restore. Otherwise ask again, because
-        // a member that does not respond may have newer messages than the backup.
+        // Restore only if all other members have confirmed that they have no data. Otherwise query them
+        // again, because a member that does not respond may have newer messages than the backup.
         let PeerData::Unknown(why) = peer_data else {
             return Ok(chosen_backup);
         };
@@ -233,9 +240,12 @@ async fn wait_for_backup(
 
 /// Returns the most complete backup among the members of a group, or `None` if the group has none.
 ///
-/// Until the cluster has started, this also checks the other groups. It fails if a group of the new
-/// cluster cannot be restored, because the user would then have to delete the data that other
-/// groups have already restored. It also fails if the new cluster lacks a group that has messages
+/// Before the new cluster's first start, this function also checks the other broker groups, and
+/// fails in two cases:
+/// - Another group of the new cluster cannot be restored. Failing early spares the user from
+///   deleting the data that the remaining groups would have restored.
+/// - The backups have messages of a group that the new cluster lacks. Those messages would
+///   otherwise be missing unnoticed.
 /// in its backup, because those messages would be missing unnoticed.
 async fn choose_backup(
     args: &RestorePodFromBackupArgs,
@@ -243,8 +253,8 @@ async fn choose_backup(
     point: &RestorePoint,
     has_cluster_started: bool,
 ) -> Result<Option<BackupRepository>> {
-    // Having no backups at all is normal for a cluster that restores from its own (`--when-empty`).
-    // Otherwise it is a mistake in the options.
+    // With `--when-empty`, a cluster restores from its own backups, so a new cluster normally finds
+    // none. Without that option, finding no backups means that the options are wrong.
     let directories = BackupRepository::open(&args.from)?.subdirectories().await?;
     let backups_by_group = match group_backups(&directories, &args.cluster) {
         Ok(backups) => backups,
@@ -263,7 +273,8 @@ async fn choose_backup(
         }
     };
 
-    // A cluster's own backups may be of empty stores, which are not worth restoring.
+    // With `--when-empty`, ignore backups of empty stores. A new cluster makes such backups, and
+    // they are not worth restoring.
     let best_backup_of = async |group: i32| {
         let members = backups_by_group.get(&group).cloned().unwrap_or_default();
         match args.when_empty {
@@ -374,14 +385,15 @@ struct NoBackupsForClusterError {
     clusters_with_backups: Vec<String>,
 }
 
-/// Groups the backup directories of `cluster` by broker group. The directories are named after
-/// pods. If `cluster` has none, the error lists the clusters that do.
+/// Groups the backup directories of `cluster` by broker group. Each directory is named after the
+/// pod that it backs up. If `cluster` has no directories, the error lists the clusters that have
+/// some.
 fn group_backups<T: Clone>(
     directories: &BTreeMap<String, T>,
     cluster: &str,
 ) -> Result<BTreeMap<i32, Vec<T>>, NoBackupsForClusterError> {
-    let mut clusters = BTreeSet::new();
-    let mut groups = BTreeMap::<i32, Vec<T>>::new();
+    let mut clusters_found = BTreeSet::new();
+    let mut directories_by_group = BTreeMap::<i32, Vec<T>>::new();
 
     for (pod, directory) in directories {
         let Some((group, ordinal)) = parse_pod_name(pod) else {
@@ -389,23 +401,27 @@ fn group_backups<T: Clone>(
         };
 
         // A pod's name is the name of its cluster, followed by a suffix for its group and ordinal.
+        // Building a pod name with an empty cluster name yields just that suffix.
         let suffix = names::broker_pod("", group, ordinal);
-        let Some(owner) = pod.strip_suffix(&suffix) else {
+        let Some(pod_cluster) = pod.strip_suffix(&suffix) else {
             continue;
         };
 
-        clusters.insert(owner);
-        if owner == cluster {
-            groups.entry(group).or_default().push(directory.clone());
+        clusters_found.insert(pod_cluster);
+        if pod_cluster == cluster {
+            directories_by_group
+                .entry(group)
+                .or_default()
+                .push(directory.clone());
         }
     }
 
-    if groups.is_empty() {
+    if directories_by_group.is_empty() {
         return Err(NoBackupsForClusterError {
-            clusters_with_backups: clusters.into_iter().map(str::to_owned).collect(),
+            clusters_with_backups: clusters_found.into_iter().map(str::to_owned).collect(),
         });
     }
-    Ok(groups)
+    Ok(directories_by_group)
 }
 
 #[cfg(test)]

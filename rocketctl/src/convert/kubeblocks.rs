@@ -25,20 +25,25 @@ pub(super) fn convert(objects: &[Value]) -> impl Iterator<Item = ConvertedCluste
             return None;
         }
 
-        // A sharding runs brokers if the cluster or the sharding's template refers to a RocketMQ
-        // definition. The fields have different names in `v1` and `v1alpha1`.
+        // A *sharding* is a set of equal shards in a KubeBlocks cluster. It runs brokers if the
+        // whole cluster uses the RocketMQ addon, or if the sharding's template refers to a RocketMQ
+        // component. The API versions `v1` and `v1alpha1` name the fields differently, so both
+        // names are tried.
         let spec = &object["spec"];
         let is_rocketmq = |name: &Value| {
             name.as_str()
                 .is_some_and(|name| name.starts_with("rocketmq"))
         };
-        let uses_addon =
+        let uses_rocketmq_addon =
             is_rocketmq(&spec["clusterDef"]) || is_rocketmq(&spec["clusterDefinitionRef"]);
         let mut broker_shardings = items(&spec["shardings"])
             .chain(items(&spec["shardingSpecs"]))
-            .filter(|sharding| uses_addon || is_rocketmq(&sharding["template"]["componentDef"]));
+            .filter(|sharding| {
+                uses_rocketmq_addon || is_rocketmq(&sharding["template"]["componentDef"])
+            });
 
-        let mut converted = convert_cluster(object, broker_shardings.next()?, objects);
+        let first_sharding = broker_shardings.next()?;
+        let mut converted = convert_cluster(object, first_sharding, objects);
         for sharding in broker_shardings {
             converted.warnings.push(format!(
                 "the sharding {} is left out: only the first one is converted",
@@ -83,15 +88,16 @@ fn rendered_files<'a>(cluster: &Value, objects: &'a [Value]) -> Vec<&'a str> {
         .collect()
 }
 
-/// Converts one KubeBlocks `Cluster`. `sharding` describes its brokers, and `objects` are searched
-/// for the ConfigMaps with their `broker.conf` files.
+/// Converts one KubeBlocks `Cluster`. `sharding` is the part of its spec that describes the
+/// brokers, with one shard for each broker group. `objects` are all input objects, including the
+/// ConfigMaps that hold the `broker.conf` file of each shard.
 fn convert_cluster(cluster: &Value, sharding: &Value, objects: &[Value]) -> ConvertedCluster {
     let template = &sharding["template"];
     let broker_confs = rendered_files(cluster, objects);
 
-    // Take the settings from the first shard's file, or from the addon's defaults if there is no
-    // file.
-    let mut old = LegacyCluster {
+    // Take the broker settings from the first shard's `broker.conf`. If there is no such file, use
+    // the defaults of KubeBlocks' RocketMQ addon.
+    let mut old_cluster = LegacyCluster {
         name: name_of(cluster).to_owned(),
         broker_group_count: integer_or_zero(&sharding["shards"]).max(1),
         slaves_per_broker_group: (integer_or_zero(&template["replicas"]) - 1).max(0),
@@ -100,49 +106,50 @@ fn convert_cluster(cluster: &Value, sharding: &Value, objects: &[Value]) -> Conv
         ..LegacyCluster::default()
     };
 
-    let extra = extra_env(cluster).unwrap_or_else(|error| {
-        old.warnings.push(format!(
+    let extra_variables = extra_env(cluster).unwrap_or_else(|error| {
+        old_cluster.warnings.push(format!(
             "the annotation {EXTRA_ENV} is ignored, because it is not JSON: {error}"
         ));
         Value::Null
     });
-    if is_on(&extra, template, "ENABLE_DLEDGER") {
-        old.election = MasterElectionBackend::DLedger;
+    if is_on(&extra_variables, template, "ENABLE_DLEDGER") {
+        old_cluster.election = MasterElectionBackend::DLedger;
     }
 
-    let mut new_spec = old.build_spec();
-    // The object may have to be renamed, but clients know the cluster by its original name.
+    let mut new_spec = old_cluster.build_spec();
+    // The new Kubernetes object may get another name, so set `clusterName` to the original name, by
+    // which clients know the cluster.
     new_spec.insert("clusterName".to_owned(), name_of(cluster).into());
     super::remove_name_keys(&mut new_spec);
 
-    // The broker names can be kept only if the file of every shard is available.
+    // The brokers can keep their names only if the `broker.conf` of every shard is available.
     let broker_names: BTreeSet<String> = broker_confs
         .iter()
         .filter_map(|file| super::find_property(&[*file], "brokerName"))
         .collect();
-    if i64::try_from(broker_names.len()) == Ok(old.broker_group_count) {
+    if i64::try_from(broker_names.len()) == Ok(old_cluster.broker_group_count) {
         set_field(&mut new_spec, "broker", "names", Some(json!(broker_names)));
     } else {
-        old.warnings.push("the ConfigMaps of some shards are not in the files, so the brokers get new names and changed settings may be missing; add the ConfigMaps with another -f".to_owned());
+        old_cluster.warnings.push("the ConfigMaps of some shards are not in the files, so the brokers get new names and changed settings may be missing; add the ConfigMaps with another -f".to_owned());
     }
 
-    if is_on(&extra, template, "ENABLE_ACL") {
-        old.warnings.push("ENABLE_ACL: the new cluster is open to everyone until you set spec.security.authentication and create a RocketUser for each account".to_owned());
+    if is_on(&extra_variables, template, "ENABLE_ACL") {
+        old_cluster.warnings.push("ENABLE_ACL: the new cluster is open to everyone until you set spec.security.authentication and create a RocketUser for each account".to_owned());
     }
 
     add_component(&mut new_spec, "broker", cluster, template);
-    add_other_components(&mut new_spec, cluster, &mut old.warnings);
+    add_other_components(&mut new_spec, cluster, &mut old_cluster.warnings);
 
     for field in ["services", "backup"]
         .into_iter()
         .filter(|field| !cluster["spec"][field].is_null())
     {
-        old.warnings.push(format!(
+        old_cluster.warnings.push(format!(
             "spec.{field} is left out: see spec.listeners and spec.broker.backup"
         ));
     }
 
-    old.into_converted(new_spec)
+    old_cluster.into_converted(new_spec)
 }
 
 /// Converts the components other than the brokers: name servers, dashboard and exporter.

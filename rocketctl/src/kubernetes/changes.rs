@@ -18,16 +18,18 @@ use crate::manifest;
 
 /// Prints the changes that applying `file` would cause.
 ///
-/// `expected_name` is the cluster named on the command line, if any. `get` runs `kubectl get` with
+/// `expected_name` is the cluster named on the command line, if any. `kubectl_get` runs `kubectl get` with
 /// the given arguments, and returns `None` if kubectl finds nothing.
 pub(super) fn show(
     file: &Path,
     expected_name: Option<&str>,
-    get: impl Fn(&[&str]) -> Result<Option<Value>>,
+    kubectl_get: impl Fn(&[&str]) -> Result<Option<Value>>,
 ) -> Result<()> {
     let text = manifest::read(file)?;
-    // The transition rules need the existing cluster, whose name is in the file. So check the file
-    // without these rules first, and again once the cluster has been fetched.
+
+    // Some validation rules, the transition rules, compare the file with the existing cluster. That
+    // cluster can be fetched only once its name has been read from the file. So check the file
+    // twice: now without an existing cluster, and again after fetching the cluster.
     let file_manifest = manifest::check(file, &text, None)?;
     let name = file_manifest.cluster.name.as_str();
     ensure!(
@@ -36,7 +38,7 @@ pub(super) fn show(
         file.display()
     );
 
-    let Some(old_resource) = get(&["rocketcluster", name, "--ignore-not-found"])? else {
+    let Some(old_resource) = kubectl_get(&["rocketcluster", name, "--ignore-not-found"])? else {
         let pods = desired_pods(&file_manifest.cluster).len();
         say!(
             "{name} does not exist yet: it would be created, with {}",
@@ -47,16 +49,17 @@ pub(super) fn show(
     let new_resource = manifest::check(file, &text, Some(&old_resource))?.resource;
 
     let get_items = |arguments: &[&str]| -> Result<Value> {
-        let list = get(arguments)?.context("kubectl did not print a list")?;
+        let list = kubectl_get(arguments)?.context("kubectl did not print a list")?;
         Ok(list["items"].clone())
     };
     let selector = format!("{LABEL_CLUSTER}={name}");
-    let sets: Vec<StatefulSet> = from_value(get_items(&["statefulsets", "-l", &selector])?)?;
+    let stateful_sets: Vec<StatefulSet> =
+        from_value(get_items(&["statefulsets", "-l", &selector])?)?;
     let topics: Vec<RocketTopic> = from_value(get_items(&["rockettopics"])?)?;
     let old: RocketCluster = from_value(old_resource)?;
     let new: RocketCluster = from_value(new_resource)?;
 
-    let changes = compare(&old, new, &sets, &topics)?;
+    let changes = compare(&old, new, &stateful_sets, &topics)?;
     if changes.is_empty() {
         say!("nothing would change");
     }
@@ -64,8 +67,8 @@ pub(super) fn show(
         say!("{change}");
     }
 
-    // The comparison covers only the two specs, so point out if the old spec may not be fully
-    // rolled out yet.
+    // The changes above come from comparing the two specs. If the old spec is not fully rolled out
+    // yet, more pods may restart, so warn about that.
     let mut conditions = old.status.iter().flat_map(|status| &status.conditions);
     if old.spec.paused || conditions.any(|c| c.type_ == PROGRESSING && c.status == "True") {
         say!("an earlier change may still restart pods: see `kubectl rocket plan {name}`");
@@ -117,15 +120,17 @@ fn ordered_topics(cluster: &str, topics: &[RocketTopic]) -> BTreeMap<String, i32
     topics.iter().filter_map(placement).collect()
 }
 
-/// Describes the effects of replacing the spec of `running` with that of `changed`, one line for
-/// each kind of effect. The result is empty if nothing would change.
+/// Describes the effects of replacing the spec of `running` with the spec of `changed`, one line
+/// for each kind of effect. The result is empty if nothing would change.
 fn compare(
     running: &RocketCluster,
     changed: RocketCluster,
-    sets: &[StatefulSet],
+    stateful_sets: &[StatefulSet],
     topics: &[RocketTopic],
 ) -> Result<Vec<String>> {
-    let defaults = operator_defaults(running, sets);
+    let defaults = operator_defaults(running, stateful_sets);
+
+    // Take only the spec from `changed`. The metadata and the status stay those of `running`.
     let changed = RocketCluster {
         spec: changed.spec,
         ..running.clone()
@@ -133,40 +138,45 @@ fn compare(
 
     let old = validate(running, &defaults)?;
     let new = validate(&changed, &defaults)?;
-    let effects = forecast(&old, &new, sets, &ordered_topics(&old.name, topics));
+    let effects = forecast(
+        &old,
+        &new,
+        stateful_sets,
+        &ordered_topics(&old.name, topics),
+    );
 
     let mut lines = Vec::new();
-    let mut add = |action: &str, names: &[String]| {
+    let mut add_line = |action: &str, names: &[String]| {
         if !names.is_empty() {
             lines.push(format!("{action}: {}", names.join(", ")));
         }
     };
-    add("create", &effects.created);
-    add("remove", &effects.removed);
+    add_line("create", &effects.created);
+    add_line("remove", &effects.removed);
     for (reasons, pods) in group_by_reasons(&effects.restarts) {
-        add(
+        add_line(
             &format!("restart one at a time, because of {reasons}"),
             &pods,
         );
     }
     for (keys, pods) in group_by_reasons(&effects.reconfigured) {
-        add(&format!("change {keys} without a restart"), &pods);
+        add_line(&format!("change {keys} without a restart"), &pods);
     }
-    add(
+    add_line(
         "keep the old storage class, because changing it needs an elected master",
         &effects.refused_groups,
     );
-    add(
+    add_line(
         "move the message keys of these topics to other queues",
         &effects.key_moves,
     );
-    add(
+    add_line(
         "remove no group until spec.broker.rebalanceTopics lists these topics",
         &effects.blocking_topics,
     );
 
-    // None of the effects above applies, but the generated Kubernetes objects may still differ. The
-    // operator does not update them while the cluster is paused.
+    // Even if none of the effects above applies, the generated Kubernetes objects may differ. That
+    // is not reported for a paused cluster, because the operator does not update its objects.
     if lines.is_empty() && !new.paused && build(&old) != build(&new) {
         lines.push("change Services, labels or other objects, without a restart".to_owned());
     }

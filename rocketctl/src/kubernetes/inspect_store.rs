@@ -32,26 +32,28 @@ pub(super) fn run(kubectl: &Kubectl, cluster: &RocketCluster, pod_suffix: &str) 
         "{name} still has running brokers: run `kubectl rocket hibernate {name}`, and wait until its pods are gone"
     );
 
-    // The pods are gone, so find the broker by its volume claim, whose name is `CLAIM-POD`.
+    // The pods are gone, so get their names from the volume claims, which are called
+    // `<CLAIM>-<pod name>`.
     let claims = kubectl.run(&["get", "pvc", "-l", &selector, "-o", "name"])?;
     let prefix = format!("persistentvolumeclaim/{CLAIM}-");
-    let pods = Vec::from_iter(claims.lines().filter_map(|line| line.strip_prefix(&prefix)));
-    let broker = super::find(&pods, pod_suffix).with_context(|| {
-        let pod_list = pods.join(", ");
+    let pod_names = Vec::from_iter(claims.lines().filter_map(|line| line.strip_prefix(&prefix)));
+    let broker_pod = super::find(&pod_names, pod_suffix).with_context(|| {
+        let pod_list = pod_names.join(", ");
         format!(
             "{name} has no volume for the broker {pod_suffix}; there are volumes for {pod_list}"
         )
     })?;
 
-    // Model the temporary pod on the broker's StatefulSet. A pod is called `SET-ORDINAL`.
-    let (set_name, _ordinal) = broker.rsplit_once('-').unwrap_or_default();
+    // Model the temporary pod on the broker's StatefulSet. The broker's pod is called
+    // `<StatefulSet name>-<ordinal>`.
+    let (set_name, _ordinal) = broker_pod.rsplit_once('-').unwrap_or_default();
     let set: StatefulSet = from_value(kubectl.json(&["get", "statefulset", set_name])?)?;
     let defaults = operator_defaults(cluster, std::slice::from_ref(&set));
     let image = validate(cluster, &defaults)?.broker.tools_image;
     let template = set.spec.and_then(|set| set.template.spec);
-    let spec = pod_spec(template.unwrap_or_default(), broker, &image);
+    let spec = pod_spec(template.unwrap_or_default(), broker_pod, &image);
 
-    run_to_completion(kubectl, &format!("{broker}-inspect"), &image, &spec)
+    run_to_completion(kubectl, &format!("{broker_pod}-inspect"), &image, &spec)
 }
 
 /// Runs a temporary pod, prints its output and deletes it. If the pod fails, its output becomes the
@@ -90,9 +92,10 @@ fn wait_for_end(kubectl: &Kubectl, name: &str) -> Result<bool> {
     )
 }
 
-/// Builds the spec of the pod that inspects the volume of the pod `broker`. The scheduling
-/// constraints, user and resources are copied from `template`, the broker's pod template.
-fn pod_spec(template: PodSpec, broker: &str, image: &str) -> PodSpec {
+/// Builds the spec of a temporary pod that inspects the volume of the broker pod named
+/// `broker_pod`. The scheduling constraints, security context and resources are copied from
+/// `template`, the broker's pod template.
+fn pod_spec(template: PodSpec, broker_pod: &str, image: &str) -> PodSpec {
     let broker_container = template.containers.into_iter().next().unwrap_or_default();
     let args = ["store", "inspect", "--store", STORE_DIR];
     PodSpec {
@@ -114,7 +117,7 @@ fn pod_spec(template: PodSpec, broker: &str, image: &str) -> PodSpec {
         volumes: Some(vec![Volume {
             name: CLAIM.to_owned(),
             persistent_volume_claim: Some(PersistentVolumeClaimVolumeSource {
-                claim_name: format!("{CLAIM}-{broker}"),
+                claim_name: format!("{CLAIM}-{broker_pod}"),
                 read_only: None,
             }),
             ..Volume::default()

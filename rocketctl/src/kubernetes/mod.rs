@@ -183,7 +183,7 @@ pub(crate) fn parse(args: &[OsString]) -> Result<KubectlPluginCli, clap::Error> 
     KubectlPluginCli::try_parse_from(args)
 }
 
-/// Dispatches to the implementation of the plugin's command.
+/// Runs the command that was given to the kubectl plugin.
 pub(crate) fn run(cli: KubectlPluginCli) -> Result<()> {
     let kubectl = cli.kubectl;
     match cli.command {
@@ -201,9 +201,10 @@ pub(crate) fn run(cli: KubectlPluginCli) -> Result<()> {
         KubectlPluginCommand::Plan {
             target,
             file: Some(file),
-        } => changes::show(&file, target.cluster.as_deref(), |query| {
-            kubectl.json_opt(&[&["get"], query].concat())
-        }),
+        } => {
+            let kubectl_get = |query: &[&str]| kubectl.json_opt(&[&["get"], query].concat());
+            changes::show(&file, target.cluster.as_deref(), kubectl_get)
+        }
         KubectlPluginCommand::WhatIf {
             target,
             lose,
@@ -224,8 +225,14 @@ pub(crate) fn run(cli: KubectlPluginCli) -> Result<()> {
         KubectlPluginCommand::Hibernate(target) => {
             kubectl.update_spec(&target, json!({"hibernated": true}), "is being hibernated")
         }
-        KubectlPluginCommand::Drain { pod, target } => kubectl.fence(&target, &pod, true),
-        KubectlPluginCommand::Undrain { pod, target } => kubectl.fence(&target, &pod, false),
+        KubectlPluginCommand::Drain { pod, target } => {
+            let should_fence = true;
+            kubectl.fence(&target, &pod, should_fence)
+        }
+        KubectlPluginCommand::Undrain { pod, target } => {
+            let should_fence = false;
+            kubectl.fence(&target, &pod, should_fence)
+        }
         KubectlPluginCommand::Promote {
             pod,
             target,
@@ -266,24 +273,28 @@ pub(crate) fn run(cli: KubectlPluginCli) -> Result<()> {
     }
 }
 
-/// Annotates pods so that the operator restarts them one at a time: the broker with `pod_suffix`,
-/// or else all pods of `component`, or else all pods except the console.
+/// Annotates pods so that the operator restarts them one at a time.
+///
+/// `pod_suffix` selects a single broker by the end of its pod name. Without it, `component` selects
+/// all pods of one component. Without either, all pods except the console are restarted.
 fn roll(
     kubectl: &Kubectl,
     target: &TargetClusterArgs,
     component: Option<&str>,
     pod_suffix: Option<&str>,
 ) -> Result<()> {
-    let name = kubectl.cluster_name(target)?;
+    let cluster_name = kubectl.cluster_name(target)?;
     let annotation = format!("{ANNOTATION_RESTART}=in-turn");
 
     if let Some(pod_suffix) = pod_suffix {
-        let pod = kubectl.broker_pod_name(&name, pod_suffix)?;
+        let pod = kubectl.broker_pod_name(&cluster_name, pod_suffix)?;
         kubectl.run(&["annotate", "pod", &pod, &annotation, "--overwrite"])?;
     } else {
         let selector = match component {
-            Some(component) => format!("{LABEL_CLUSTER}={name},{LABEL_COMPONENT}={component}"),
-            None => format!("{LABEL_CLUSTER}={name},{LABEL_COMPONENT}!=console"),
+            Some(component) => {
+                format!("{LABEL_CLUSTER}={cluster_name},{LABEL_COMPONENT}={component}")
+            }
+            None => format!("{LABEL_CLUSTER}={cluster_name},{LABEL_COMPONENT}!=console"),
         };
         kubectl.run(&[
             "annotate",
@@ -296,7 +307,7 @@ fn roll(
     }
 
     say!(
-        "the operator restarts the pods one at a time; `kubectl rocket plan {name}` shows the progress"
+        "the operator restarts the pods one at a time; `kubectl rocket plan {cluster_name}` shows the progress"
     );
     Ok(())
 }
@@ -335,11 +346,11 @@ fn show_logs(
     follow: bool,
     tail: usize,
 ) -> Result<()> {
-    let name = kubectl.cluster_name(target)?;
+    let cluster_name = kubectl.cluster_name(target)?;
     let pod = pod_suffix
-        .map(|suffix| kubectl.broker_pod_name(&name, suffix))
+        .map(|suffix| kubectl.broker_pod_name(&cluster_name, suffix))
         .transpose()?;
-    let selector = format!("{LABEL_CLUSTER}={name}");
+    let selector = format!("{LABEL_CLUSTER}={cluster_name}");
     let tail_option = format!("--tail={tail}");
 
     let mut arguments = vec!["logs", "--all-containers", &tail_option];
@@ -348,6 +359,8 @@ fn show_logs(
     }
     match &pod {
         Some(pod) => arguments.push(pod),
+        // Select all pods, and prefix each line with its pod. By default, kubectl follows only five
+        // logs at once, so raise that limit.
         None => arguments.extend(["--prefix", "--max-log-requests=1000", "-l", &selector]),
     }
 
@@ -485,15 +498,15 @@ impl Kubectl {
         should_fence: bool,
     ) -> Result<()> {
         let cluster = self.cluster(target)?;
-        let name = cluster.metadata.name.clone().unwrap_or_default();
+        let cluster_name = cluster.metadata.name.clone().unwrap_or_default();
         let mut fenced_pods = cluster.spec.broker.fenced.clone();
 
-        // Look for the pod in the fenced list before asking Kubernetes, because a fenced pod may
-        // not exist at the moment.
-        let fenced_names: Vec<&str> = fenced_pods.iter().map(String::as_str).collect();
-        let pod = match find(&fenced_names, pod_suffix) {
+        // Resolve `pod_suffix` to a full pod name. Search the fenced list before asking Kubernetes,
+        // because a fenced pod may not exist at the moment.
+        let fenced_pod_refs: Vec<&str> = fenced_pods.iter().map(String::as_str).collect();
+        let pod = match find(&fenced_pod_refs, pod_suffix) {
             Some(fenced_name) => fenced_name.to_owned(),
-            None => self.broker_pod_name(&name, pod_suffix)?,
+            None => self.broker_pod_name(&cluster_name, pod_suffix)?,
         };
         fenced_pods.retain(|other| *other != pod);
         if should_fence {
@@ -505,7 +518,7 @@ impl Kubectl {
             "metadata": {"resourceVersion": cluster.metadata.resource_version},
             "spec": {"broker": {"fenced": fenced_pods}},
         });
-        self.patch(&name, &patch)?;
+        self.patch(&cluster_name, &patch)?;
 
         if should_fence {
             say!("{pod} takes no new messages until you run `kubectl rocket undrain {pod}`");

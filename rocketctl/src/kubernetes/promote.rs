@@ -26,13 +26,17 @@ pub(super) struct ForwardedPort {
 }
 
 impl ForwardedPort {
-    /// Starts `kubectl port-forward` from a free local port to `port` of the pod, and waits until
-    /// it listens.
+    /// Starts `kubectl port-forward` from a free local port to `port` of the pod. Returns when
+    /// kubectl listens on the local port.
     pub(super) fn open(kubectl: &Kubectl, pod: &str, port: i32) -> Result<Self> {
         let target = format!("pod/{pod}");
-        let ports = format!(":{port}");
-        let mut command =
-            kubectl.command(&["port-forward", "--address=127.0.0.1", &target, &ports]);
+        let port_mapping = format!(":{port}");
+        let mut command = kubectl.command(&[
+            "port-forward",
+            "--address=127.0.0.1",
+            &target,
+            &port_mapping,
+        ]);
         let child = command
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -42,15 +46,15 @@ impl ForwardedPort {
             address: String::new(),
         };
 
-        // The first line announces the local address, as in
-        // `Forwarding from 127.0.0.1:41234 -> 10911`. Only borrow the pipe, so that it stays open:
-        // kubectl prints another line for each connection.
-        let mut line = String::new();
+        // The first line of kubectl's output announces the local address, as in
+        // `Forwarding from 127.0.0.1:41234 -> 10911`. The pipe is borrowed rather than taken,
+        // because it must stay open: kubectl prints another line for each connection.
+        let mut output_text = String::new();
         if let Some(output) = &mut forwarded.kubectl.stdout {
-            BufReader::new(output).read_line(&mut line)?;
+            BufReader::new(output).read_line(&mut output_text)?;
         }
-        let address = line.strip_prefix("Forwarding from ");
-        if let Some(address) = address.and_then(|rest| rest.split(' ').next()) {
+        let after_prefix = output_text.strip_prefix("Forwarding from ");
+        if let Some(address) = after_prefix.and_then(|rest| rest.split(' ').next()) {
             forwarded.address = address.to_owned();
             return Ok(forwarded);
         }
@@ -58,9 +62,9 @@ impl ForwardedPort {
         // kubectl did not announce an address, so report its error output.
         let _ = forwarded.kubectl.kill();
         if let Some(errors) = &mut forwarded.kubectl.stderr {
-            errors.read_to_string(&mut line)?;
+            errors.read_to_string(&mut output_text)?;
         }
-        bail!("cannot reach {pod}: {}", line.trim())
+        bail!("cannot reach {pod}: {}", output_text.trim())
     }
 }
 
@@ -71,8 +75,10 @@ impl Drop for ForwardedPort {
     }
 }
 
-/// Makes the broker with `pod_suffix` the master of its group. The request goes to whoever elects
-/// the master: the controller in the name servers, or the group's DLedger leader.
+/// Makes the broker in the pod named by `pod_suffix` the master of its group. The request goes to
+/// whoever elects the master: the controller in the name servers, or the group's DLedger leader.
+///
+/// With `accept_loss`, the controller may elect a broker that lacks some messages.
 pub(super) fn run(
     kubectl: &Kubectl,
     cluster: &str,
@@ -85,7 +91,8 @@ pub(super) fn run(
 
     block_on(async {
         let client = RemotingClient::new(config);
-        let admin = AdminClient::new(client.clone(), "");
+        let no_name_servers = "";
+        let admin = AdminClient::new(client.clone(), no_name_servers);
         match ElectionStatus::of(&admin, &broker.address).await? {
             ElectionStatus::Fixed => Err(failover::fixed_roles_error(&pod)),
             ElectionStatus::Controller(status) => {
@@ -98,22 +105,23 @@ pub(super) fn run(
                     .map(drop)
             }
             ElectionStatus::DLedger(status) => {
-                // Find the leader's pod: it is in the same group, and its member ID has its
-                // ordinal.
-                let leader_position =
+                // Find the leader's pod. The leader is in the same group as `pod`, and the leader's
+                // member ID contains the ordinal of its pod.
+                let leader_group_and_ordinal =
                     names::group_of(&pod).zip(names::member_ordinal(&status.leader_id));
-                let (group, ordinal) =
-                    leader_position.with_context(|| failover::no_dledger_leader(&status.group))?;
+                let (group, ordinal) = leader_group_and_ordinal
+                    .with_context(|| failover::no_dledger_leader(&status.group))?;
                 let leader_pod = names::broker_pod(cluster, group, ordinal);
                 let leader = ForwardedPort::open(kubectl, &leader_pod, BROKER_PORT)?;
 
                 let target_id = Some(status.self_id.as_str());
+                let name_in_output = |_member_id: &str| pod.clone();
                 failover::transfer_leadership(
                     &admin,
                     &leader.address,
                     target_id,
                     accept_loss,
-                    |_| pod.clone(),
+                    name_in_output,
                 )
                 .await
                 .map(drop)
@@ -122,12 +130,15 @@ pub(super) fn run(
     })
 }
 
-/// Builds client settings with the credentials and certificate of the broker in this pod.
+/// Builds client settings with the same credentials and TLS certificate that the broker in `pod`
+/// uses.
 pub(super) fn client_config(kubectl: &Kubectl, cluster: &str, pod: &str) -> Result<ClientConfig> {
     let pod: Pod = serde_json::from_value(kubectl.json(&["get", "pod", pod])?)?;
     let spec = pod.spec.context("the pod has no spec")?;
     let mut config = ClientConfig::default();
 
+    // If authentication is on, sign requests as the broker does. Each generation of the internal
+    // password has its own Secret, and `signs_with` is the generation that the broker uses.
     if let Some(rotation) = password_rotation_of(&spec) {
         let secret = names::internal_secret(cluster, rotation.signs_with);
         let [access_key, secret_key] =
@@ -141,13 +152,13 @@ pub(super) fn client_config(kubectl: &Kubectl, cluster: &str, pod: &str) -> Resu
     }
 
     if let Some(tls) = tls_of(&spec) {
-        let keys = [security::CERTIFICATE, security::PRIVATE_KEY];
-        let [certificate, key] = read_secret(kubectl, &tls.secret, keys)?;
+        let secret_entries = [security::CERTIFICATE, security::PRIVATE_KEY];
+        let [certificate, key] = read_secret(kubectl, &tls.secret, secret_entries)?;
         config.tls = Some(TlsContext::from_pem(&ClientTlsPemBundle {
             certificate,
             key,
-            // The server need not be verified, because Kubernetes forwards the port to exactly this
-            // pod.
+            // The client need not verify the server, because `kubectl port-forward` connects it to
+            // exactly this pod.
             ca_certificate: None,
         })?);
     }

@@ -123,7 +123,8 @@ fn address_lines(status: &RocketClusterStatus) -> String {
     out
 }
 
-/// The table of brokers, followed by the number of brokers that the status omits.
+/// Formats the brokers of `status` as a table. The status lists only a limited number of brokers,
+/// so a final line says how many were omitted, if any.
 fn broker_table(status: &RocketClusterStatus) -> String {
     let mut table = TextTable::new(["POD", "ROLE", "ADDRESS", "IN SYNC", "STATE"]);
     for broker in &status.brokers {
@@ -147,7 +148,8 @@ fn broker_table(status: &RocketClusterStatus) -> String {
     }
 
     let mut out = table.text();
-    if let omitted @ 1.. = status.omitted_brokers() {
+    let omitted = status.omitted_brokers();
+    if omitted > 0 {
         out += &format!(
             "and {} that the status does not list\n",
             protocol::wording::plural(omitted, "broker")
@@ -193,7 +195,8 @@ fn wait_lines(status: &RocketClusterStatus, now: jiff::Timestamp) -> String {
         .collect()
 }
 
-/// Describes what the operator does next, and why it is waiting.
+/// Describes what the operator is doing with `cluster`, what it will do next, and what it is
+/// waiting for.
 fn plan_text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
     let Some(status) = observed_status(cluster) else {
         return unobserved_text(cluster);
@@ -219,23 +222,25 @@ fn plan_text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
         // outdated brokers that are not listed.
         let outdated_count =
             status.desired_brokers.unwrap_or(0) - status.up_to_date_brokers.unwrap_or(0);
-        let unlisted = usize::try_from(outdated_count)
+        let unlisted_count = usize::try_from(outdated_count)
             .unwrap_or(0)
             .saturating_sub(outdated_pods.len());
-        let more = match unlisted {
+        let unlisted_suffix = match unlisted_count {
             0 => String::new(),
             count => format!(" and {count} more"),
         };
         out += &format!(
-            "to be restarted or created: {}{more}\n",
+            "to be restarted or created: {}{unlisted_suffix}\n",
             outdated_pods.join(", ")
         );
     }
 
     out += &wait_lines(status, now);
-    for (kind, title) in [(UPDATE_PENDING, "later"), (DEGRADED, "needs you")] {
-        if let Some(active) = condition(status, kind).filter(|c| c.status == "True") {
-            let message = &active.message;
+    for (condition_type, title) in [(UPDATE_PENDING, "later"), (DEGRADED, "needs you")] {
+        if let Some(true_condition) =
+            condition(status, condition_type).filter(|c| c.status == "True")
+        {
+            let message = &true_condition.message;
             out += &format!("{title}: {message}\n");
         }
     }

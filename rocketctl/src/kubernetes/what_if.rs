@@ -33,12 +33,12 @@ struct ImpactReport {
 /// Prints what would happen to the cluster if the node or zone `lost` failed.
 pub(super) fn run(
     kubectl: &Kubectl,
-    object: &RocketCluster,
+    resource: &RocketCluster,
     lost: &FailureDomain,
     output: OutputFormat,
 ) -> Result<()> {
-    let cluster = validate(object, &OperatorDefaults::default())?;
-    let status = object.status.clone().unwrap_or_default();
+    let cluster = validate(resource, &OperatorDefaults::default())?;
+    let status = resource.status.clone().unwrap_or_default();
     ensure!(
         status.omitted_brokers() == 0,
         "{} has more than the {MAX_BROKER_ROWS} brokers that its status can list; its conditions SurvivesNodeLoss and SurvivesZoneLoss cover all of them",
@@ -46,8 +46,8 @@ pub(super) fn run(
     );
 
     let prediction = predict(&cluster, &status, lost);
-    // A misspelt node or zone has no pods. Reject it, because it would look like a harmless
-    // failure.
+    // Reject a node or zone without pods. Its name may be misspelt, and the report would then
+    // wrongly show its failure as harmless.
     ensure!(
         !prediction.lost_pods.is_empty(),
         "the status of {} lists no pod in {lost}; its pods are in: {}",
@@ -64,7 +64,7 @@ pub(super) fn run(
     };
 
     let report = ImpactReport { prediction, topics };
-    output.show(&report, || print(&text(&report, lost)))
+    output.show(&report, || print(&format_report(&report, lost)))
 }
 
 /// The nodes and zones in which the cluster has pods, sorted and without duplicates.
@@ -87,11 +87,12 @@ fn read_topics(
     cluster: &str,
     status: &RocketClusterStatus,
 ) -> Result<BTreeMap<String, BTreeMap<String, TopicSummary>>> {
-    let mut topics = BTreeMap::new();
+    let mut topics_by_group = BTreeMap::new();
 
     // The status lists the members of a group next to each other, under the same `brokerName`.
-    for group in status.brokers.chunk_by(|a, b| a.name == b.name) {
-        let broker = group
+    for members in status.brokers.chunk_by(|a, b| a.name == b.name) {
+        // Choose a ready broker. The master is preferred, because `true` sorts after `false`.
+        let broker = members
             .iter()
             .filter(|broker| broker.ready)
             .max_by_key(|broker| broker.role == Some(BrokerStatusRole::Master))
@@ -100,31 +101,34 @@ fn read_topics(
         let config = client_config(kubectl, cluster, &broker.pod)?;
         let port = ForwardedPort::open(kubectl, &broker.pod, BROKER_PORT)?;
         let table = block_on(async {
-            let admin = AdminClient::new(RemotingClient::new(config), "");
-            Ok(admin.user_topics(&port.address, None).await?)
+            let no_name_servers = "";
+            let admin = AdminClient::new(RemotingClient::new(config), no_name_servers);
+            // Without a known version, the broker always returns its topic table.
+            let known_version = None;
+            Ok(admin.user_topics(&port.address, known_version).await?)
         })?;
 
-        let rows = table
+        let summaries = table
             .into_iter()
             .flat_map(|table| table.topic_config_table)
             .map(|(name, config)| (name, TopicSummary::from(&config)));
-        topics.insert(broker.name.clone(), rows.collect());
+        topics_by_group.insert(broker.name.clone(), summaries.collect());
     }
-    Ok(topics)
+    Ok(topics_by_group)
 }
 
-/// Formats the report: the lost pods, the remaining name servers, a table of the broker groups
-/// and, if they are known, the affected topics.
-fn text(report: &ImpactReport, lost: &FailureDomain) -> String {
+/// Formats the report on the loss of a node or zone: the lost pods, the number of remaining name
+/// servers, and a table of the broker groups. The affected topics follow if they are known.
+fn format_report(report: &ImpactReport, lost_domain: &FailureDomain) -> String {
     let prediction = &report.prediction;
-    let mut out = format!("{lost} has {}\n", prediction.lost_pods.join(", "));
+    let mut out = format!("{lost_domain} has {}\n", prediction.lost_pods.join(", "));
     out += &match prediction.name_servers {
         0 => "no name server is left: newly started clients cannot find any broker\n".to_owned(),
         left => format!("name servers left: {left}\n"),
     };
 
     let mut table = TextTable::new(["GROUP", "SENDS", "CONSUMERS", "LOST WITH THE VOLUMES"]);
-    let verb = |goes_on: bool| if goes_on { "go on" } else { "stop" };
+    let go_on_or_stop = |goes_on: bool| if goes_on { "go on" } else { "stop" };
     for group in &prediction.groups {
         let at_risk = match group.at_risk {
             MessagesAtRisk::Nothing => "nothing",
@@ -133,8 +137,8 @@ fn text(report: &ImpactReport, lost: &FailureDomain) -> String {
         };
         let row = [
             group.name.as_str(),
-            verb(group.takes_sends),
-            verb(group.is_readable),
+            go_on_or_stop(group.takes_sends),
+            go_on_or_stop(group.is_readable),
             at_risk,
         ];
         table.row(row.map(str::to_owned));
@@ -144,7 +148,7 @@ fn text(report: &ImpactReport, lost: &FailureDomain) -> String {
     let Some(topics) = &report.topics else {
         return out;
     };
-    for (title, names) in [
+    for (title, topic_names) in [
         ("topics that take no sends", &topics.stopped),
         (
             "ordered topics that take only some keys",
@@ -155,7 +159,7 @@ fn text(report: &ImpactReport, lost: &FailureDomain) -> String {
             &topics.unreadable,
         ),
     ] {
-        let list = Vec::from_iter(names.iter().map(String::as_str)).join(", ");
+        let list = Vec::from_iter(topic_names.iter().map(String::as_str)).join(", ");
         out += &format!(
             "{title}: {}\n",
             if list.is_empty() { "none" } else { &list }
@@ -189,7 +193,7 @@ mod tests {
             }),
         };
         assert_eq!(
-            text(&report, &"zone/a".parse().unwrap()),
+            format_report(&report, &"zone/a".parse().unwrap()),
             "zone/a has demo-broker-0-0
 name servers left: 2
 GROUP     SENDS  CONSUMERS  LOST WITH THE VOLUMES

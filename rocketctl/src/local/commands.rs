@@ -107,31 +107,34 @@ pub(crate) struct LogsArgs {
     pub(crate) cluster: Option<String>,
 }
 
-/// Starts the cluster that the files describe, or applies them to it if it is already running.
+/// Starts the cluster that the manifest files describe. If the cluster is already running, applies
+/// the files to it.
 ///
 /// With `--detach`, this starts a background process that runs `up --supervise` on the stored
 /// manifest, and so calls this function a second time.
 pub(crate) fn up(root: &LocalClustersRootDir, args: &UpArgs) -> Result<()> {
     let files = ManifestFiles::read(&args.files)?;
-    let has_cluster = files.has_cluster();
-    // Merge the files with what was applied before. The background process skips this, because its
-    // file is the stored manifest, which is already merged.
-    let text = if args.supervise {
+    let files_have_cluster = files.has_cluster();
+    // Merge the files with the manifest that was applied before. The background process
+    // (`--supervise`) skips this step, because it reads the stored manifest, which is already
+    // merged.
+    let manifest_text = if args.supervise {
         files.text
     } else {
         files.merged_manifest(root)?
     };
-    let file_names = files.label.as_path();
+    let files_label = files.label.as_path();
 
     // Check the manifest on its own first, to find out which cluster it describes.
-    let preliminary = manifest::check(file_names, &text, None)?;
-    preliminary.check_object_problems(file_names)?;
+    let preliminary = manifest::check(files_label, &manifest_text, None)?;
+    preliminary.check_object_problems(files_label)?;
     let directory = root.cluster(&preliminary.cluster.namespace, &preliminary.cluster.name);
 
-    // The transition rules also apply to a stopped cluster, because its data still exists.
-    let old = manifest::last_applied(&directory.manifest())?;
-    let old_resource = old.as_ref().map(|manifest| &manifest.resource);
-    let manifest = manifest::check(file_names, &text, old_resource).map_err(|error| {
+    // Check the manifest again, this time also as a change of the last applied manifest. A stopped
+    // cluster restricts changes too, because its data still exists.
+    let old_manifest = manifest::last_applied(&directory.manifest())?;
+    let old_resource = old_manifest.as_ref().map(|manifest| &manifest.resource);
+    let manifest = manifest::check(files_label, &manifest_text, old_resource).map_err(|error| {
         anyhow!(
             "{error:#}\n{0} exists already. Delete it and its messages with `rocketctl down --delete-data {0}`, or give the new cluster another metadata.name",
             directory.title()
@@ -140,15 +143,15 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &UpArgs) -> Result<()> {
 
     // The background process prints no warnings, because its parent has printed them.
     if !args.supervise {
-        // Files without a RocketCluster only add objects, so do not repeat the warnings that the
-        // cluster already had.
-        let old_warnings: &[String] = match &old {
-            Some(old) if !has_cluster => &old.warnings,
+        // Files without a RocketCluster only add topics, groups or users to an existing cluster. In
+        // that case, do not repeat the warnings that the cluster already had.
+        let old_warnings: &[String] = match &old_manifest {
+            Some(old_manifest) if !files_have_cluster => &old_manifest.warnings,
             _ => &[],
         };
         for warning in &manifest.warnings {
             if !old_warnings.contains(warning) {
-                eprintln!("warning: {}: {warning}", file_names.display());
+                eprintln!("warning: {}: {warning}", files_label.display());
             }
         }
     }
@@ -156,27 +159,35 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &UpArgs) -> Result<()> {
     std::fs::create_dir_all(&directory.path)
         .with_context(|| format!("cannot create the directory {}", directory.path.display()))?;
 
-    // If the lock is taken, a supervisor is already running this cluster, so hand the manifest to
-    // it.
+    // If another process holds the lock, that process is the supervisor of this cluster. Hand the
+    // manifest to that supervisor.
     let Some(lock) = directory.lock()? else {
-        warn_about_console_changes(args, &manifest, old.as_ref());
-        return update(&directory, args, file_names, &text, &manifest, old.as_ref());
+        warn_about_console_changes(args, &manifest, old_manifest.as_ref());
+        return update(
+            &directory,
+            args,
+            files_label,
+            &manifest_text,
+            &manifest,
+            old_manifest.as_ref(),
+        );
     };
 
     // The cluster is new or stopped, so start it.
-    if let Some(old) = &old {
-        reject_group_removal(old, &manifest)?;
+    if let Some(old_manifest) = &old_manifest {
+        reject_group_removal(old_manifest, &manifest)?;
     }
-    // Bind the console's port now, so that nothing starts if it is in use.
+    // Bind the console's port now, so that no server starts if the port is in use.
     let console = open_console(args, &manifest)?;
 
     if args.detach {
         // Keep only the address and release the port, which the background process binds again.
         let console_address = console.map(|console| console.address());
 
-        // Report the user's mistakes while they still reach the terminal.
+        // `prepare` finds the user's mistakes. Call it before detaching, so that its errors appear
+        // in the terminal.
         prepare(root, &directory, &manifest, args.single_address)?;
-        directory.replace("cluster.yaml", text.as_bytes())?;
+        directory.replace("cluster.yaml", manifest_text.as_bytes())?;
 
         // The background process takes the lock itself.
         drop(lock);
@@ -184,7 +195,7 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &UpArgs) -> Result<()> {
     }
 
     prepare(root, &directory, &manifest, args.single_address)?;
-    directory.replace("cluster.yaml", text.as_bytes())?;
+    directory.replace("cluster.yaml", manifest_text.as_bytes())?;
     run_supervisor(&directory, args, lock, manifest, console)
 }
 
@@ -234,8 +245,10 @@ fn open_console(args: &UpArgs, manifest: &ClusterManifest) -> Result<Option<Cons
     }
 }
 
-/// Supervises the cluster in this process until it is stopped, and prints the progress unless this
-/// is a background process (`--supervise`). The console starts serving once the cluster is running.
+/// Supervises the cluster in this process until the cluster is stopped. The console starts serving
+/// once the cluster is running.
+///
+/// Prints the progress, unless this is the background process (`--supervise`).
 fn run_supervisor(
     directory: &LocalClusterDir,
     args: &UpArgs,
@@ -244,7 +257,8 @@ fn run_supervisor(
     mut console: Option<ConsoleServer>,
 ) -> Result<()> {
     let supervisor = Supervisor::new(directory.clone(), lock)?;
-    let mut progress = ProgressPrinter::new(Instant::now(), args.supervise);
+    let is_silent = args.supervise;
+    let mut progress = ProgressPrinter::new(Instant::now(), is_silent);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -261,8 +275,8 @@ fn run_supervisor(
     }))?;
 
     if !args.supervise {
-        // The wording must also be true if the cluster was stopped by `down --delete-data`, which
-        // is about to delete the data.
+        // The cluster may have been stopped by `down --delete-data`, which is about to delete the
+        // data. The message is worded to be true in that case, too.
         say!(
             "{} is stopped; its data stays in {} until `rocketctl down --delete-data`",
             directory.title(),
@@ -281,13 +295,13 @@ fn show_console(console: ConsoleServer, name_servers: &[String]) -> Result<()> {
 /// cluster is ready. If the manifest is unchanged and the cluster is ready, the supervisor is not
 /// signalled.
 ///
-/// `new` is the parsed form of `text`, and `old` is the last applied manifest. `file_names` is used
-/// in messages.
+/// `new` is the parsed form of `manifest_text`, and `old` is the last applied manifest.
+/// `files_label` names the user's files in messages.
 fn update(
     directory: &LocalClusterDir,
     args: &UpArgs,
-    file_names: &Path,
-    text: &str,
+    files_label: &Path,
+    manifest_text: &str,
     new: &ClusterManifest,
     old: Option<&ClusterManifest>,
 ) -> Result<()> {
@@ -305,29 +319,30 @@ fn update(
     supervisor::check(directory, new, &addresses).with_context(|| {
         format!(
             "{} is refused, and nothing has changed",
-            file_names.display()
+            files_label.display()
         )
     })?;
 
-    let is_same = |old: &ClusterManifest| {
+    let equals_new = |old: &ClusterManifest| {
         old.resource == new.resource
             && old.metadata_objects == new.metadata_objects
             && old.secrets == new.secrets
     };
-    if old.is_some_and(is_same) && state.phase == LocalClusterPhase::Running {
-        // The objects are the same, but store the text anyway. It also records whether each object
-        // was applied with the RocketCluster or separately, and that may have changed.
-        directory.replace("cluster.yaml", text.as_bytes())?;
+    if old.is_some_and(equals_new) && state.phase == LocalClusterPhase::Running {
+        // Nothing has to be applied, but store the text anyway. The text also records whether a
+        // topic, group or user was applied together with the RocketCluster or separately, and that
+        // may have changed.
+        directory.replace("cluster.yaml", manifest_text.as_bytes())?;
         say!(
             "{title} is running already, and there are no changes in {} (`rocketctl status`)",
-            file_names.display()
+            files_label.display()
         );
         return Ok(());
     }
 
     // SIGUSR1 makes the supervisor reread the stored manifest.
     say!("{title} is running already; the changes are applied to it");
-    directory.replace("cluster.yaml", text.as_bytes())?;
+    directory.replace("cluster.yaml", manifest_text.as_bytes())?;
     signal(state.supervisor_pid, Signal::USR1).with_context(|| {
         format!(
             "the supervisor of {title} (process {}) is gone",
@@ -335,13 +350,16 @@ fn update(
         )
     })?;
 
-    wait_until_ready(directory, None, Some(&state), args.timeout)?;
+    // The supervisor was started by an earlier command, so it is not a child of this process.
+    let supervisor_child = None;
+    wait_until_ready(directory, supervisor_child, Some(&state), args.timeout)?;
     print_applied_objects(new, old);
     Ok(())
 }
 
-/// Prints one line for each topic, consumer group and user that is new or has changed. Users are
-/// left out if the cluster has no authentication, because they are not created then.
+/// Prints one line for each topic, consumer group and user that is new or has changed since the
+/// manifest `old`. Users are left out if the cluster has no authentication, because such a cluster
+/// does not create them.
 fn print_applied_objects(new: &ClusterManifest, old: Option<&ClusterManifest>) {
     let has_authentication = new.cluster.security.authentication.is_some();
     let new_objects = &new.metadata_objects;
@@ -352,7 +370,7 @@ fn print_applied_objects(new: &ClusterManifest, old: Option<&ClusterManifest>) {
         &[]
     };
 
-    for (noun, objects, previous) in [
+    let kinds = [
         (
             "topic",
             &new_objects.topics[..],
@@ -364,30 +382,32 @@ fn print_applied_objects(new: &ClusterManifest, old: Option<&ClusterManifest>) {
             old_objects.map(|old| &old.groups),
         ),
         ("user", users, old_objects.map(|old| &old.users)),
-    ] {
-        for object in objects {
-            if previous.is_none_or(|previous| !previous.contains(object)) {
+    ];
+    for (noun, new_of_kind, old_of_kind) in kinds {
+        for object in new_of_kind {
+            let is_unchanged = old_of_kind.is_some_and(|old| old.contains(object));
+            if !is_unchanged {
                 say!("saved the {noun} {}", object.name);
             }
         }
     }
 }
 
-/// Starts the supervisor as a background process, which runs `up --supervise` on the stored
-/// manifest, and waits until the cluster is ready. `console` is the address on which that process
-/// serves the console, if any.
+/// Starts the supervisor as a background process, and waits until the cluster is ready. The process
+/// runs `up --supervise` on the stored manifest. It also serves the console if `console_address` is
+/// given.
 fn detach(
     root: &LocalClustersRootDir,
     directory: &LocalClusterDir,
     args: &UpArgs,
-    console: Option<SocketAddr>,
+    console_address: Option<SocketAddr>,
 ) -> Result<()> {
-    let log = directory.logs().join("supervisor.log");
+    let log_path = directory.logs().join("supervisor.log");
     let log_file = File::options()
         .create(true)
         .append(true)
-        .open(&log)
-        .with_context(|| format!("cannot open {}", log.display()))?;
+        .open(&log_path)
+        .with_context(|| format!("cannot open {}", log_path.display()))?;
 
     let mut command = Command::new(
         std::env::current_exe().context("cannot find the path of the rocketctl executable")?,
@@ -399,16 +419,17 @@ fn detach(
         .arg("--supervise")
         .arg("-f")
         .arg(directory.manifest());
-    if let Some(address) = console {
+    if let Some(address) = console_address {
         command.arg(format!("--console={address}"));
     }
     if args.allow_changes {
         command.arg("--allow-changes");
     }
 
-    // Remove the previous supervisor's state file, so that it is not mistaken for the new one's.
+    // Remove the state file of the previous supervisor. Otherwise the wait below would take it for
+    // a report of the new supervisor.
     let _ = std::fs::remove_file(directory.path.join("state.json"));
-    let child = command
+    let supervisor = command
         .stdin(Stdio::null())
         .stdout(log_file.try_clone()?)
         .stderr(log_file)
@@ -417,8 +438,9 @@ fn detach(
         .spawn()
         .context("cannot start the supervisor")?;
 
-    wait_until_ready(directory, Some(child), None, args.timeout)?;
-    if let Some(address) = console {
+    let previous_state = None;
+    wait_until_ready(directory, Some(supervisor), previous_state, args.timeout)?;
+    if let Some(address) = console_address {
         say!("console: http://{address}/");
     }
     Ok(())
@@ -427,21 +449,23 @@ fn detach(
 /// Prints the progress from the state file until the cluster is ready. Fails if the supervisor
 /// reports a problem or exits, or if the time limit expires.
 ///
-/// After a start, `supervisor` is the new supervisor process. After an update, `previous_state` is
-/// the state before it, and only later revisions of the state are considered. `timeout` is in
-/// seconds.
+/// A caller that has started the cluster passes the new process as `supervisor`. A caller that has
+/// updated a running cluster passes the state before the update as `previous_state`. States up to
+/// the revision of `previous_state` are then ignored.
 fn wait_until_ready(
     directory: &LocalClusterDir,
     mut supervisor: Option<Child>,
     previous_state: Option<&LocalClusterState>,
-    timeout: Option<u64>,
+    timeout_seconds: Option<u64>,
 ) -> Result<()> {
-    let limit = timeout.map_or(READY_TIMEOUT, Duration::from_secs);
+    let step_time_limit = timeout_seconds.map_or(READY_TIMEOUT, Duration::from_secs);
     let mut waiting_for = None;
     let mut step_started_at = Instant::now();
-    let (mut progress, first_revision) = match previous_state {
-        Some(state) => (ProgressPrinter::after(state), state.revision + 1),
-        None => (ProgressPrinter::new(step_started_at, false), 1),
+    let (mut progress, first_revision) = if let Some(state) = previous_state {
+        (ProgressPrinter::after(state), state.revision + 1)
+    } else {
+        let is_silent = false;
+        (ProgressPrinter::new(step_started_at, is_silent), 1)
     };
     progress.detached = true;
 
@@ -464,11 +488,12 @@ fn wait_until_ready(
                 return Ok(());
             }
 
-            // While consumers drain a broker group that is being removed, only an explicit
-            // --timeout applies. Without one, keep restarting the clock.
+            // A broker group that is being removed waits until consumers have read its messages.
+            // Only an explicit `--timeout` limits that wait. Without the option, keep restarting
+            // the clock.
             match &state.scale_in {
-                Some(_) if timeout.is_none() => step_started_at = Instant::now(),
-                Some(reason) if step_started_at.elapsed() > limit => {
+                Some(_) if timeout_seconds.is_none() => step_started_at = Instant::now(),
+                Some(reason) if step_started_at.elapsed() > step_time_limit => {
                     bail!(
                         "{reason}. The removal continues in the background; apply the old file to keep the group"
                     )
@@ -478,25 +503,25 @@ fn wait_until_ready(
             waiting_for = state.waiting_for;
         }
 
-        // Stop waiting if the supervisor is gone. If it is not our child process, its lock shows
-        // whether it is running.
-        if let Some(status) = supervisor
+        // Stop waiting if the supervisor is gone. A child process reports its exit status. For any
+        // other supervisor, `is_running` checks the cluster's lock.
+        if let Some(exit_status) = supervisor
             .as_mut()
-            .and_then(|c| c.try_wait().ok().flatten())
+            .and_then(|child| child.try_wait().ok().flatten())
         {
             bail!(
-                "the supervisor ended ({status}); see {}",
+                "the supervisor ended ({exit_status}); see {}",
                 directory.logs().join("supervisor.log").display()
             );
         }
         if supervisor.is_none() && !directory.is_running() {
             bail!("{} was stopped before it became ready", directory.title());
         }
-        if step_started_at.elapsed() > limit {
+        if step_started_at.elapsed() > step_time_limit {
             bail!(
                 "{} is not ready after {}{}; it keeps trying: see `rocketctl status` and `rocketctl logs`",
                 directory.title(),
-                format_duration(limit),
+                format_duration(step_time_limit),
                 waiting_for
                     .map(|reason| format!(" ({reason})"))
                     .unwrap_or_default()
@@ -522,9 +547,11 @@ pub(crate) fn down(root: &LocalClustersRootDir, args: &DownArgs) -> Result<()> {
         .into_iter()
         .filter(LocalClusterDir::is_running)
         .collect();
+    // The last argument of `select` describes the candidates in its error messages.
     let directory = match select(running_clusters, args.cluster.as_deref(), "running") {
         Ok(directory) => directory,
-        // A stopped cluster can still be deleted.
+        // No running cluster was selected. `--delete-data` also applies to a stopped cluster, so
+        // search all clusters.
         Err(_) if args.delete_data => select(root.clusters()?, args.cluster.as_deref(), "known")?,
         Err(e) => return Err(e),
     };
@@ -664,15 +691,15 @@ impl StatusReport {
 
 /// Prints the status of a running cluster: a headline, a table of its pods, the state of failover,
 /// and what the supervisor is waiting for.
-fn show_status(cluster: &StatusReport, state: &LocalClusterState) {
+fn show_status(report: &StatusReport, state: &LocalClusterState) {
     say!(
         "{}: {} ({}/{} ready), name server {}, data in {}",
-        cluster.directory.title(),
+        report.directory.title(),
         format!("{:?}", state.phase).to_lowercase(),
         state.ready(),
         state.pods.len(),
         state.name_servers.join(";"),
-        cluster.directory.path.display()
+        report.directory.path.display()
     );
 
     let mut table = TextTable::new([
@@ -681,14 +708,16 @@ fn show_status(cluster: &StatusReport, state: &LocalClusterState) {
     for pod in &state.pods {
         table.row(pod_row(
             pod,
-            cluster.role_by_broker_address.get(&pod.address),
+            report.role_by_broker_address.get(&pod.address),
         ));
     }
     table.print();
 
+    // The failover summary is empty if the name servers host no controller.
     let name_servers = state.name_servers.join(";");
-    let failover = block_on(async { Ok(summary(&crate::client::admin(&name_servers)).await) });
-    match failover {
+    let failover_summary =
+        block_on(async { Ok(summary(&crate::client::admin(&name_servers)).await) });
+    match failover_summary {
         Ok(summary) => crate::output::print(&summary),
         Err(error) => eprintln!("warning: {error:#}"),
     }
@@ -697,7 +726,8 @@ fn show_status(cluster: &StatusReport, state: &LocalClusterState) {
     }
 }
 
-/// A pod's row in the table of `rocketctl status`. `role` is what its broker reports.
+/// Returns a pod's row in the table of `rocketctl status`. `role` is the replication role of the
+/// pod's broker, if that is known.
 fn pod_row(pod: &LocalPodState, role: Option<&ReplicaRoleInfo>) -> [String; 9] {
     let role_text = role.map(|info| match info.term {
         Some(term) => format!("{} (term {term})", info.role),
@@ -791,7 +821,7 @@ impl ProgressPrinter {
         progress
     }
 
-    /// Prints what has changed since the last call.
+    /// Prints what has changed in the cluster's state since the last call, and any current problem.
     fn show(&mut self, state: &LocalClusterState) {
         if self.silent {
             return;
@@ -802,6 +832,8 @@ impl ProgressPrinter {
             self.show_pod(pod, name_width);
         }
 
+        // While a broker group is being removed, `scale_in` describes the removal. Print each new
+        // description once.
         if let Some(reason) = &state.scale_in
             && self.last_printed_scale_in_reason != state.scale_in
         {
@@ -822,14 +854,14 @@ impl ProgressPrinter {
             self.print_summary(state);
         }
 
-        // Without this, progress would appear late when the output goes to a pipe.
+        // Flush, because the progress would otherwise appear late when the output goes to a pipe.
         let _ = std::io::stdout().flush();
     }
 
-    /// Prints a line if the pod has become ready, has crashed or stopped, or has a new reason to
-    /// wait. Remembers the pod's state, so that each event is printed only once.
+    /// Prints a line if the pod has become ready, has crashed or stopped, or is waiting for a new
+    /// reason. Remembers the pod's state, so that each event is printed only once.
     fn show_pod(&mut self, pod: &LocalPodState, name_width: usize) {
-        let printed = self.last_printed.entry(pod.name.clone()).or_default();
+        let last_printed = self.last_printed.entry(pod.name.clone()).or_default();
         let print_line = |mark: &str, text: &str| {
             tell!(
                 "  {mark} {:<name_width$}  {:<21}  {text}",
@@ -837,8 +869,9 @@ impl ProgressPrinter {
                 pod.address
             )
         };
-        let has_restarted = printed.revision != pod.revision || printed.restarts != pod.restarts;
-        let is_new_phase = printed.phase != Some(pod.phase);
+        let has_restarted =
+            last_printed.revision != pod.revision || last_printed.restarts != pod.restarts;
+        let is_new_phase = last_printed.phase != Some(pod.phase);
 
         if pod.phase == LocalPodPhase::Ready && (is_new_phase || has_restarted) {
             let startup_time = pod
@@ -864,7 +897,7 @@ impl ProgressPrinter {
         }
 
         // A pod that is already stopped when it is first seen needs no line.
-        if pod.phase == LocalPodPhase::Stopped && is_new_phase && printed.phase.is_some() {
+        if pod.phase == LocalPodPhase::Stopped && is_new_phase && last_printed.phase.is_some() {
             print_line(&coloured("✓", Colour::Green), "stopped");
         }
 
@@ -872,15 +905,16 @@ impl ProgressPrinter {
             pod.phase,
             LocalPodPhase::Starting | LocalPodPhase::NotReady | LocalPodPhase::Pending
         );
-        let has_new_reason = !pod.message.is_empty() && printed.message != pod.message;
+        let has_new_reason = !pod.message.is_empty() && last_printed.message != pod.message;
+        // A short wait is normal, so print its reason only after a while.
         if is_waiting && has_new_reason && self.started.elapsed() > EXPLAIN_WAIT_AFTER {
             print_line(&coloured("…", Colour::Yellow), &pod.message);
-            printed.message.clone_from(&pod.message);
+            last_printed.message.clone_from(&pod.message);
         }
 
-        printed.phase = Some(pod.phase);
-        printed.revision = pod.revision;
-        printed.restarts = pod.restarts;
+        last_printed.phase = Some(pod.phase);
+        last_printed.revision = pod.revision;
+        last_printed.restarts = pod.restarts;
     }
 
     /// Reports that the cluster is ready. The list of brokers and the client settings follow the
@@ -917,8 +951,13 @@ impl ProgressPrinter {
 /// Returns indented lines that show how each kind of client connects to the cluster.
 fn client_settings(state: &LocalClusterState) -> String {
     let name_servers = state.name_servers.join(";");
-    let quoted_name_servers =
-        Vec::from_iter(state.name_servers.iter().map(|a| format!("\"{a}\""))).join(", ");
+    let quoted_name_servers = Vec::from_iter(
+        state
+            .name_servers
+            .iter()
+            .map(|address| format!("\"{address}\"")),
+    )
+    .join(", ");
     let mut lines = vec![
         format!("  Java     producer.setNamesrvAddr(\"{name_servers}\");"),
         format!(
@@ -926,16 +965,16 @@ fn client_settings(state: &LocalClusterState) -> String {
         ),
     ];
 
-    let grpc = Vec::from_iter(state.pods.iter().filter_map(|pod| pod.grpc.as_deref()));
-    if let Some(first) = grpc.first() {
-        let endpoints = grpc.join(";");
+    let grpc_endpoints = Vec::from_iter(state.pods.iter().filter_map(|pod| pod.grpc.as_deref()));
+    if let Some(first_endpoint) = grpc_endpoints.first() {
+        let endpoints = grpc_endpoints.join(";");
         lines.extend([
             format!(
                 "  gRPC     Java: ClientConfiguration.newBuilder().setEndpoints(\"{endpoints}\")"
             ),
-            format!("           Go: &rmq.Config{{Endpoint: \"{first}\"}}"),
-            format!("           Python: ClientConfiguration(\"{first}\", Credentials())"),
-            format!("           Node: {{endpoints: \"{first}\"}}"),
+            format!("           Go: &rmq.Config{{Endpoint: \"{first_endpoint}\"}}"),
+            format!("           Python: ClientConfiguration(\"{first_endpoint}\", Credentials())"),
+            format!("           Node: {{endpoints: \"{first_endpoint}\"}}"),
         ]);
     }
     lines.push(format!(

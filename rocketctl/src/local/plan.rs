@@ -142,8 +142,8 @@ struct PlacedPod<'a> {
     program: LocalPodProgramKind,
 }
 
-/// Plans the local processes for `objects`, and assigns addresses to new pods. `directory` is the
-/// cluster's data directory.
+/// Plans one local process for each pod of `objects`, and assigns addresses to the pods that have
+/// none yet. `directory` is the cluster's data directory.
 pub(crate) fn plan(
     objects: &DesiredKubeObjects,
     secrets: &KubeSecretsByName,
@@ -194,7 +194,7 @@ fn place_pods<'a>(
 ) -> Result<Vec<PlacedPod<'a>>> {
     let mut placed = Vec::new();
     for stateful_set in &objects.stateful_sets {
-        let name = name_of(&stateful_set.metadata.name)?;
+        let set_name = name_of(&stateful_set.metadata.name)?;
         let spec = stateful_set
             .spec
             .as_ref()
@@ -206,31 +206,35 @@ fn place_pods<'a>(
             .and_then(|m| m.labels.clone())
             .unwrap_or_default();
 
-        // Name servers and brokers take their address slots from different ranges.
+        // Each pod gets a numbered slot, which determines its local address. Name servers and
+        // brokers take their slots from different ranges.
         let (program, first_slot) = match labels.get(LABEL_COMPONENT).map(String::as_str) {
             Some("namesrv") => (LocalPodProgramKind::NameServer, FIRST_NAME_SERVER),
             Some("broker") => (LocalPodProgramKind::Broker, FIRST_BROKER),
-            other => bail!("StatefulSet {name}: no program is known for component {other:?}"),
+            other => bail!("StatefulSet {set_name}: no program is known for component {other:?}"),
         };
 
         for ordinal in 0..spec.replicas.unwrap_or(1) {
             // Name and label the pod as the StatefulSet controller would, because Services may
             // select pods by these labels.
-            let pod = format!("{name}-{ordinal}");
+            let pod_name = format!("{set_name}-{ordinal}");
             let mut labels = labels.clone();
-            labels.insert("statefulset.kubernetes.io/pod-name".to_owned(), pod.clone());
+            labels.insert(
+                "statefulset.kubernetes.io/pod-name".to_owned(),
+                pod_name.clone(),
+            );
             labels.insert(
                 "apps.kubernetes.io/pod-index".to_owned(),
                 ordinal.to_string(),
             );
 
-            let network_slot = addresses.assign_slot(&pod, first_slot)?;
+            let slot = addresses.assign_slot(&pod_name, first_slot)?;
             placed.push(PlacedPod {
-                name: pod,
+                name: pod_name,
                 labels,
                 stateful_set,
-                ip: addresses.ip(network_slot),
-                loopback_address_index: network_slot,
+                ip: addresses.ip(slot),
+                loopback_address_index: slot,
                 program,
             });
         }
@@ -414,17 +418,18 @@ fn make_pod(
     let grpc_port = port_named(container, "grpc", addresses, slot).ok();
     add_local_env(&mut env, pod, directory);
 
-    // If each pod has its own address, the DLedger members keep their host names, which the hosts
-    // file resolves.
-    let peers = config.and_then(|config| config.get(PEERS));
-    let peers_context = || format!("{PEERS} of {}", pod.name);
-    let mut dledger_peers = match peers {
-        Some(text) => members_of(text).with_context(peers_context)?,
+    // Start with the DLedger members as configured, under their host names. That suffices if each
+    // pod has its own address, because the generated hosts file then resolves these names.
+    let peers_setting = config.and_then(|config| config.get(PEERS));
+    let peers_error_context = || format!("{PEERS} of {}", pod.name);
+    let mut dledger_peers = match peers_setting {
+        Some(text) => members_of(text).with_context(peers_error_context)?,
         None => BTreeMap::new(),
     };
 
-    // When all pods share one address, each has its own ports. The hosts file cannot map a name to
-    // a port, so all settings that refer to other pods are overridden with local addresses.
+    // If all pods share one address instead, they differ only in their ports. The hosts file cannot
+    // map a name to a port, so all settings that refer to other pods are overridden with local
+    // addresses.
     if matches!(addresses.network, LoopbackNetwork::Shared { .. }) {
         env.insert("ROCKETMQ_LISTEN_PORT".to_owned(), remoting_port.to_string());
         env.insert("ROCKETMQ_HTTP_PORT".to_owned(), http_port.to_string());
@@ -433,9 +438,9 @@ fn make_pod(
         if is_broker {
             override_broker_ports(&mut env, pod, container, addresses)?;
             override_broker_addresses(&mut env, config, all_pods, addresses, name_servers)?;
-            if let Some(text) = peers {
+            if let Some(text) = peers_setting {
                 dledger_peers =
-                    local_members(text, all_pods, addresses).with_context(peers_context)?;
+                    local_members(text, all_pods, addresses).with_context(peers_error_context)?;
                 env.insert(environment_name(PEERS), peer_list(&dledger_peers));
             }
         }
@@ -510,11 +515,13 @@ fn config_map_files(
             );
         };
 
-        for (key, text) in config_map.data.iter().flatten() {
-            // A group's ConfigMap has one file for each member, and a pod needs only its own. A pod
-            // that has no file of its own gets all files.
-            if objects.config_of(&pod.name).is_none() || *key == format!("{}.conf", pod.name) {
-                let path = pod_directory.join(&volume.name).join(key);
+        for (file_name, text) in config_map.data.iter().flatten() {
+            // The ConfigMap of a broker group has one file for each member, and a member needs only
+            // its own file. A pod that has no file of its own gets all files.
+            let needs_file = objects.config_of(&pod.name).is_none()
+                || *file_name == format!("{}.conf", pod.name);
+            if needs_file {
+                let path = pod_directory.join(&volume.name).join(file_name);
                 files.insert(path, map_values(text, mounts));
             }
         }
@@ -647,7 +654,9 @@ fn environment(
             .value_from
             .as_ref()
             .and_then(|from| from.secret_key_ref.as_ref());
-        if let Some(text) = secret_ref.and_then(|key| secrets.get(&key.name)?.get(&key.key)) {
+        let secret_value =
+            secret_ref.and_then(|selector| secrets.get(&selector.name)?.get(&selector.key));
+        if let Some(text) = secret_value {
             env.insert(variable.name.clone(), text.clone());
             continue;
         }
@@ -664,7 +673,8 @@ fn environment(
             (Some("metadata.namespace"), _) => namespace.clone(),
             (Some("status.podIP" | "status.hostIP"), _) => pod.ip.to_string(),
             (Some("spec.nodeName"), _) => "localhost".to_owned(),
-            // Resource fields and similar sources do not exist here, so the variable is left out.
+            // Other sources, such as resource limits, do not exist for a local process. So the
+            // variable is left out.
             (_, None) => continue,
             (_, Some(value)) => expand(value, &env),
         };
@@ -702,8 +712,8 @@ fn expand(text: &str, env: &BTreeMap<String, String>) -> String {
     out
 }
 
-/// Maps each mount path of the container to a local directory below `directory`, the cluster's data
-/// directory.
+/// Maps each mount path of the container to a local directory. The local directories are below
+/// `directory`, which is the cluster's data directory.
 ///
 /// Volume claims, ConfigMaps, `emptyDir` volumes and TLS Secrets are supported. Any other volume is
 /// an error.
@@ -714,7 +724,7 @@ fn mounts(
     secrets: &KubeSecretsByName,
     directory: &Path,
 ) -> Result<BTreeMap<String, PathBuf>> {
-    let claims: Vec<&str> = pod
+    let claim_names: Vec<&str> = pod
         .stateful_set
         .spec
         .iter()
@@ -725,14 +735,16 @@ fn mounts(
     let mut mounts = BTreeMap::new();
     for mount in container.volume_mounts.iter().flatten() {
         let volume = spec.volumes.iter().flatten().find(|v| v.name == mount.name);
-        // Only TLS Secrets exist as local files.
+
+        // A Secret volume is supported only if it is a TLS Secret, because no other Secret is
+        // written to local files.
         let tls_secret = volume
             .and_then(|volume| volume.secret.as_ref()?.secret_name.as_ref())
             .filter(|name| {
                 TLS_VOLUMES.contains(&mount.name.as_str()) && secrets.contains_key(*name)
             });
 
-        let is_claim = claims.contains(&mount.name.as_str());
+        let is_claim = claim_names.contains(&mount.name.as_str());
         let is_supported = is_claim || tls_secret.is_some() || volume.is_some_and(maps_to_dir);
         if !is_supported {
             bail!(
@@ -742,15 +754,15 @@ fn mounts(
             );
         }
 
-        let mut target = match tls_secret {
-            // All pods share the Secret's files, so they all notice when one changes.
+        let mut local_dir = match tls_secret {
+            // All pods share the files of a Secret, so every pod notices when a file changes.
             Some(name) => secrets::secret_dir(directory, name),
             None => directory.join(&pod.name).join(&mount.name),
         };
-        if let Some(sub) = &mount.sub_path {
-            target.push(sub);
+        if let Some(sub_path) = &mount.sub_path {
+            local_dir.push(sub_path);
         }
-        mounts.insert(mount.mount_path.trim_end_matches('/').to_owned(), target);
+        mounts.insert(mount.mount_path.trim_end_matches('/').to_owned(), local_dir);
     }
     Ok(mounts)
 }
@@ -802,12 +814,12 @@ fn map_values(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
 
 /// Generates the hosts file, which maps each Service's name to the addresses of the pods that it
 /// selects. A local Service has no cluster IP, so its name resolves directly to its pods.
-fn hosts(services: &[Service], placed: &[PlacedPod<'_>]) -> String {
-    let mut out =
+fn hosts(services: &[Service], pods: &[PlacedPod<'_>]) -> String {
+    let mut hosts_file =
         String::from("# Written by rocketctl up: it replaces the DNS of a Kubernetes cluster.\n");
 
     for service in services {
-        let (Some(name), Some(spec)) = (&service.metadata.name, &service.spec) else {
+        let (Some(service_name), Some(spec)) = (&service.metadata.name, &service.spec) else {
             continue;
         };
         let Some(selector) = spec.selector.as_ref().filter(|s| !s.is_empty()) else {
@@ -821,25 +833,29 @@ fn hosts(services: &[Service], placed: &[PlacedPod<'_>]) -> String {
             )
         };
 
-        let selected_pods = placed
+        let selected_pods = pods
             .iter()
             .filter(|p| selector.iter().all(|(k, v)| p.labels.get(k) == Some(v)));
         for pod in selected_pods {
-            let _ = write!(out, "{} {}", pod.ip, dns_names(name));
+            let _ = write!(hosts_file, "{} {}", pod.ip, dns_names(service_name));
 
             // A StatefulSet's governing Service also gives each pod a name of its own.
             let is_governing_service = pod
                 .stateful_set
                 .spec
                 .as_ref()
-                .is_some_and(|s| s.service_name.as_deref() == Some(name.as_str()));
+                .is_some_and(|s| s.service_name.as_deref() == Some(service_name.as_str()));
             if is_governing_service {
-                let _ = write!(out, " {}", dns_names(&format!("{}.{name}", pod.name)));
+                let _ = write!(
+                    hosts_file,
+                    " {}",
+                    dns_names(&format!("{}.{service_name}", pod.name))
+                );
             }
-            out.push('\n');
+            hosts_file.push('\n');
         }
     }
-    out
+    hosts_file
 }
 
 #[cfg(test)]

@@ -53,11 +53,11 @@ pub(crate) enum DesiredPodState {
     Kill,
 }
 
-/// Keeps the pod in the state that `desired` asks for, until it is told to stop or the sender is
-/// dropped.
+/// Keeps a pod in the state that the channel `desired` asks for. Returns when the desired state is
+/// no longer `Run`, or when the channel's sender is dropped.
 ///
-/// Each iteration starts the pod's processes once. A new revision restarts them immediately, and a
-/// crash restarts them after a backoff.
+/// Each iteration of the loop starts the pod's processes once. A new revision of the pod restarts
+/// the processes immediately. After a crash, they are restarted after a backoff.
 pub(crate) async fn supervise(
     name: String,
     mut desired: watch::Receiver<DesiredPodState>,
@@ -70,12 +70,12 @@ pub(crate) async fn supervise(
             break;
         };
 
-        // Starting can take long if it restores a backup, so a change of the desired state cancels
-        // it.
-        let started = Instant::now();
-        let launched = tokio::select! {
+        // The start can take long if it restores a backup, so cancel the start if the desired state
+        // changes.
+        let started_at = Instant::now();
+        let start_result = tokio::select! {
             biased;
-            launched = start(&pod) => launched,
+            start_result = start(&pod) => start_result,
             () = wait_for_desired_change(revision, &mut desired) => {
                 // An error means that the sender was dropped.
                 if desired.has_changed().is_err() {
@@ -85,24 +85,26 @@ pub(crate) async fn supervise(
             }
         };
 
-        let reason = match launched {
+        let failure_reason = match start_result {
             Ok((server, sidecar)) => {
-                let crash =
+                let crash_reason =
                     run_processes(server, sidecar, &pod, revision, &mut desired, &status_store)
                         .await;
-                let Some(reason) = crash else {
-                    // The stop was requested. The next iteration finds out whether to restart or to
-                    // exit.
+                let Some(failure_reason) = crash_reason else {
+                    // The processes did not crash, but were stopped because the desired state has
+                    // changed. The next iteration reads the new state, and either restarts them or
+                    // exits.
                     backoff = INITIAL_BACKOFF;
                     continue;
                 };
-                reason
+                failure_reason
             }
             Err(e) => format!("{e:#}"),
         };
 
-        // The process has crashed or failed to start: back off, then try again.
-        if started.elapsed() > BACKOFF_RESET_AFTER {
+        // A process has crashed or failed to start: back off, then try again. If the pod has run
+        // for a long time, begin with the initial backoff again.
+        if started_at.elapsed() > BACKOFF_RESET_AFTER {
             backoff = INITIAL_BACKOFF;
         }
         status_store.update(&name, |p| {
@@ -112,7 +114,7 @@ pub(crate) async fn supervise(
             p.restarts += 1;
             p.revision = revision;
             p.message = format!(
-                "{reason}; restarting in {}",
+                "{failure_reason}; restarting in {}",
                 crate::output::format_duration(backoff)
             );
         });
@@ -132,8 +134,9 @@ pub(crate) async fn supervise(
     });
 }
 
-/// Monitors a started server and its sidecar until one of them exits or the desired state changes,
-/// then stops both. Returns a description of the crash, or `None` if the stop was requested.
+/// Monitors a started server and its sidecar, and stops both when one of them exits or when the
+/// desired state changes. An exit counts as a crash, and its description is returned. Returns
+/// `None` if the desired state has changed.
 async fn run_processes(
     mut server: Child,
     mut sidecar: Option<Child>,
@@ -154,7 +157,9 @@ async fn run_processes(
         p.address = pod.address.to_string();
     });
 
-    let crash = tokio::select! {
+    // `monitor` returns the server's exit status, or `None` if the desired state has changed. The
+    // second branch is disabled if the pod has no sidecar.
+    let crash_reason = tokio::select! {
         exit = monitor(&mut server, pod, revision, desired, status_store) => {
             exit.map(|status| describe(status, &pod.log))
         }
@@ -164,7 +169,8 @@ async fn run_processes(
         }
     };
 
-    if crash.is_none() {
+    let is_stop_requested = crash_reason.is_none();
+    if is_stop_requested {
         status_store.update(&pod.name, |p| p.phase = LocalPodPhase::Stopping);
     }
     stop(&mut server, pod.termination_grace, desired).await;
@@ -172,14 +178,14 @@ async fn run_processes(
     // The sidecar makes a final backup when it is stopped. Give it time for that backup only if the
     // stop was requested; after a crash, kill it immediately.
     if let Some(sidecar) = sidecar.as_mut() {
-        let grace = if crash.is_none() {
+        let grace = if is_stop_requested {
             pod.termination_grace
         } else {
             Duration::ZERO
         };
         stop(sidecar, grace, desired).await;
     }
-    crash
+    crash_reason
 }
 
 fn now_ms() -> i64 {
@@ -245,8 +251,8 @@ fn spawn(args: &[String], env: &BTreeMap<String, String>, log: &Path) -> Result<
         std::env::current_exe().context("cannot find the path of the rocketctl executable")?,
     );
 
-    // Inherit the environment, except for RocketMQ settings in the user's shell, which would
-    // override the pod's configuration.
+    // The child inherits the environment of this process, except for RocketMQ settings from the
+    // user's shell. Those settings would override the pod's configuration.
     let inherited = std::env::vars_os().filter(|(key, _)| {
         let key = key.to_string_lossy();
         !key.starts_with("ROCKETMQ_")
@@ -263,8 +269,8 @@ fn spawn(args: &[String], env: &BTreeMap<String, String>, log: &Path) -> Result<
         .stdin(Stdio::null())
         .stdout(log_file.try_clone()?)
         .stderr(log_file)
-        // With a separate process group, Ctrl-C reaches only the supervisor, which stops the pods
-        // in order.
+        // Put the child into a new process group, so that Ctrl-C reaches only this process, which
+        // then stops the pods in order.
         .process_group(0)
         .kill_on_drop(true);
     command.spawn().context("cannot start a process")
@@ -291,7 +297,7 @@ async fn monitor(
 /// Never returns.
 async fn probe_forever(
     pod: &LocalPodSpec,
-    started: Instant,
+    started_at: Instant,
     status_store: &LocalClusterStateStore,
 ) {
     let mut is_live = false;
@@ -312,14 +318,15 @@ async fn probe_forever(
                     consecutive_failures = 0;
                     if !is_ready {
                         is_ready = true;
-                        mark_ready(&pod.name, started.elapsed(), status_store);
+                        mark_ready(&pod.name, started_at.elapsed(), status_store);
                     }
                 }
                 Err(error) => {
                     consecutive_failures += 1;
 
-                    // A ready pod stays ready until it reaches the threshold. For a pod that is not
-                    // ready, publish every failure, because it has the current reason.
+                    // A ready pod stays ready until `FAILURE_THRESHOLD` probes in a row have
+                    // failed. For a pod that is not ready, publish every failure, so that the
+                    // status shows the latest reason.
                     if !is_ready || consecutive_failures >= FAILURE_THRESHOLD {
                         is_ready = false;
                         mark_not_ready(&pod.name, error, status_store);
@@ -328,9 +335,11 @@ async fn probe_forever(
             }
         }
 
+        // Probe a healthy pod rarely. Probe most often shortly after the start, so that readiness
+        // is noticed early.
         let interval = if is_ready && consecutive_failures == 0 {
             READY_PROBE_INTERVAL
-        } else if started.elapsed() < EAGER_PROBE_PERIOD {
+        } else if started_at.elapsed() < EAGER_PROBE_PERIOD {
             EAGER_PROBE_INTERVAL
         } else {
             NOT_READY_PROBE_INTERVAL

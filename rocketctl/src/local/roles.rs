@@ -19,34 +19,39 @@ fn admin(name_servers: &str) -> AdminClient {
     AdminClient::new(RemotingClient::new(config), name_servers).with_timeout(TIMEOUT)
 }
 
-/// The roles of all registered brokers and of the DLedger `members`, by address.
+/// Returns the roles of all registered brokers and of the DLedger members at `member_addresses`.
+/// The result is keyed by address.
 pub(crate) async fn broker_roles(
     name_servers: &str,
-    members: &[&str],
+    member_addresses: &[&str],
 ) -> BTreeMap<String, ReplicaRoleInfo> {
     let admin = &admin(name_servers);
-    // The table is empty if no name server responds.
-    let table = admin.cluster_info().await.unwrap_or_default();
-    let addresses: Vec<&String> = table
+    // The cluster info is empty if no name server responds.
+    let cluster_info = admin.cluster_info().await.unwrap_or_default();
+    let registered_addresses: Vec<&String> = cluster_info
         .broker_addr_table
         .values()
         .flat_map(|data| data.broker_addrs.values())
         .collect();
 
-    // Ask the registered brokers where their logs end, which gives the lag, and the DLedger members
-    // for their roles. Brokers that do not answer are skipped.
-    let max_offsets = join_all(addresses.into_iter().map(async |address| {
+    // Ask the registered brokers where their logs end, to compute how far each slave lags. A broker
+    // that does not answer is skipped.
+    let max_offsets = join_all(registered_addresses.into_iter().map(async |address| {
         let stats = admin.broker_runtime_info(address).await.ok()?;
         let max_offset = u64::try_from(stats.commit_log_max_offset?).ok()?;
         Some((address.clone(), max_offset))
     }));
-    let statuses = join_all(members.iter().map(async |address| {
+
+    // Ask the DLedger members for their roles. A member that does not answer is skipped, too.
+    let statuses = join_all(member_addresses.iter().map(async |address| {
         let status = admin.dledger_status(address).await.ok()?;
         Some(((*address).to_owned(), status))
     }));
 
     let (max_offsets, statuses) = futures::join!(max_offsets, statuses);
-    let mut roles = master_slave_roles(&table, &max_offsets.into_iter().flatten().collect());
-    apply_dledger_status(&mut roles, &statuses.into_iter().flatten().collect());
+    let max_offset_by_address = max_offsets.into_iter().flatten().collect();
+    let status_by_address = statuses.into_iter().flatten().collect();
+    let mut roles = master_slave_roles(&cluster_info, &max_offset_by_address);
+    apply_dledger_status(&mut roles, &status_by_address);
     roles
 }

@@ -83,8 +83,11 @@ pub(super) fn check(
     plan::plan(&build(cluster), &secrets, &mut addresses.clone(), path).map(drop)
 }
 
-/// Does everything that can fail because of a user's mistake, before any process starts: chooses
-/// the loopback network of a new cluster, creates the log directory and checks the manifest.
+/// Prepares a local cluster before any of its processes starts: chooses the loopback network if the
+/// cluster is new, creates the log directory, and checks the manifest. These are all the steps that
+/// can fail because of a user's mistake.
+///
+/// With `single_address`, all pods of a new cluster share one IP address.
 pub(crate) fn prepare(
     root: &LocalClustersRootDir,
     directory: &LocalClusterDir,
@@ -132,8 +135,8 @@ impl Supervisor {
     }
 
     /// Applies `manifest` and supervises the cluster until a stop signal arrives, then stops all
-    /// pods. SIGUSR1 makes it apply the stored manifest again. `show` is called after each change
-    /// of the state.
+    /// pods. On SIGUSR1, the supervisor rereads the stored manifest and applies it. `show` is
+    /// called after each change of the cluster's state.
     pub(crate) async fn run(
         mut self,
         manifest: ClusterManifest,
@@ -145,9 +148,9 @@ impl Supervisor {
         let mut pending_manifest = Some(manifest);
 
         loop {
-            // Apply the pending manifest, if any, and show state changes until the next signal.
-            // Leaving this block drops `applying`, so a signal cancels a manifest that is still
-            // being applied.
+            // Apply the pending manifest, if any, and show state changes until the next signal. If
+            // a signal arrives while the manifest is still being applied, leaving this block drops
+            // the future `applying`, which cancels that work.
             let signal = {
                 let applying = async {
                     if let Some(manifest) = pending_manifest.take()
@@ -209,11 +212,11 @@ impl Supervisor {
         });
     }
 
-    /// Adds a pod to the state, and spawns the task that runs it.
+    /// Adds a pod to the cluster's status, and spawns the task that runs the pod.
     fn start(&mut self, pod: &Arc<LocalPodSpec>) {
         let revision = 1;
-        self.status_store.change(|s| {
-            s.pods.push(LocalPodState {
+        self.status_store.change(|status| {
+            status.pods.push(LocalPodState {
                 name: pod.name.clone(),
                 program: pod.program.command().to_owned(),
                 configured_role: pod.configured_role,
@@ -231,21 +234,19 @@ impl Supervisor {
             });
 
             // Name servers come first, then brokers, each sorted by name.
-            s.pods.sort_by_key(|p| {
-                (
-                    p.program != LocalPodProgramKind::NameServer.command(),
-                    p.name.clone(),
-                )
+            status.pods.sort_by_key(|p| {
+                let is_broker = p.program != LocalPodProgramKind::NameServer.command();
+                (is_broker, p.name.clone())
             });
         });
 
-        let (desired, receiver) = watch::channel(DesiredPodState::Run {
+        let (desired, desired_receiver) = watch::channel(DesiredPodState::Run {
             pod: pod.clone(),
             revision,
         });
         let task = tokio::spawn(supervise(
             pod.name.clone(),
-            receiver,
+            desired_receiver,
             self.status_store.clone(),
         ));
 
@@ -273,9 +274,14 @@ impl Supervisor {
             .change(|s| s.pods.retain(|p| p.name != name));
     }
 
-    /// Stops all pods in stages: masters first, while their slaves can still replicate the last
-    /// messages, then slaves, and name servers last, so that brokers can unregister. Each further
-    /// signal kills the pod that is being waited for.
+    /// Stops all pods, in three stages:
+    ///
+    /// 1. The masters, while their slaves can still replicate the last messages.
+    /// 2. The slaves.
+    /// 3. The name servers, which stop last so that the brokers can unregister.
+    ///
+    /// If a signal arrives meanwhile, the pod that this function is currently waiting for is
+    /// killed.
     async fn stop(
         mut self,
         signals: &mut SignalListener,

@@ -82,8 +82,9 @@ impl ManifestMetadata {
     }
 }
 
-/// Applies the declarations of one kind to all masters, and deletes the objects in `removals`.
-/// Fails if a master cannot be read or rejects a change.
+/// Applies the declared topics or consumer groups, depending on `kind`, to all masters. Also
+/// deletes those whose names are in `removals`. Fails if a master cannot be read or rejects a
+/// change.
 async fn apply_kind(
     name_servers: &str,
     cluster: &ValidatedClusterSpec,
@@ -93,6 +94,9 @@ async fn apply_kind(
 ) -> Result<()> {
     let cluster_admin = admin(name_servers);
     let master_addresses = cluster_admin.masters(None).await?;
+
+    // The operator's functions take a `Result` for each master's address. Here every address is
+    // known.
     let masters: BTreeMap<_, _> = master_addresses
         .iter()
         .map(|(name, address)| (name.as_str(), Ok(address.as_str())))
@@ -111,9 +115,9 @@ async fn apply_kind(
         brokers.push(broker);
     }
 
-    // The operator records which broker groups host an ordered topic. A local cluster has no such
-    // records, so start from none: ordered topics then stay on the brokers that have them, unless
-    // `rebalanceTopics` lists them.
+    // In Kubernetes, the operator records which broker groups host an ordered topic. A local
+    // cluster has no such records, so `placements` starts empty. An ordered topic then stays on the
+    // brokers that have it, unless `rebalanceTopics` lists it.
     let rebalanced = Vec::from_iter(cluster.broker.rebalance_topics.clone());
     let placements = &mut BTreeMap::new();
     topics::place_ordered_topics(placements, declarations, &mut brokers, &rebalanced);
@@ -121,7 +125,8 @@ async fn apply_kind(
 
     // Delete first, then create and update.
     for deletion in &plan.deletions {
-        for address in deletion.brokers.iter().flat_map(|name| &masters[&**name]) {
+        let addresses = deletion.brokers.iter().flat_map(|name| &masters[&**name]);
+        for address in addresses {
             metadata_admin.delete(address, kind, &deletion.name).await?;
         }
     }

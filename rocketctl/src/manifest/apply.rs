@@ -100,11 +100,13 @@ impl ManifestFiles {
         }
     }
 
-    /// Merges the files into the `stored` manifest, and returns the new manifest to store.
+    /// Merges the files that the user applies (`self`) into the `stored` manifest, and returns the
+    /// new manifest to store.
     ///
-    /// A stored manifest has two sections, separated by [`ADDED_MARKER`]: the base section, which
-    /// was applied together with the RocketCluster, and the objects that were added separately.
-    /// Files with a RocketCluster replace the base section; other files extend the added section.
+    /// A stored manifest has two sections, separated by [`ADDED_MARKER`]. The base section has the
+    /// RocketCluster and the objects that were applied with it. The added section has the objects
+    /// that were applied separately. Files with a RocketCluster replace the base section, whereas
+    /// other files extend the added section.
     ///
     /// In both cases, an object in the files replaces a stored object with the same kind, namespace
     /// and name, in either section. Objects without a namespace are in `default_namespace`.
@@ -126,8 +128,8 @@ impl ManifestFiles {
             let new_objects = self.objects.iter().filter(|object| can_be_added(object));
             added_objects.extend(new_objects.cloned());
 
-            // Remove the replaced objects from the base section. If there are none, keep its text,
-            // so that the user's comments and formatting survive.
+            // Remove the replaced objects from the base section. If no object is replaced, keep the
+            // section's text as it is, so that the user's comments and formatting survive.
             let (replaced, kept): (Vec<_>, Vec<_>) = parse_objects(stored_base)?
                 .into_iter()
                 .partition(is_replaced);

@@ -95,9 +95,11 @@ impl ManifestMetadata {
     }
 }
 
-/// Collects the objects of kind `K` that belong to `cluster` and that its tenant rules admit. The
-/// other objects of that kind, and admitted objects that have a problem, are reported in
-/// `problems`.
+/// Returns the declarations of the objects of kind `K` that belong to `cluster` and that the
+/// cluster's tenant rules admit.
+///
+/// Adds a message to `problems` for each object of kind `K` that is left out, and for each admitted
+/// object that has a problem.
 fn declarations<K: MetadataCustomResource + DeserializeOwned>(
     cluster: &RocketCluster,
     objects: &[Value],
@@ -114,21 +116,24 @@ fn declarations<K: MetadataCustomResource + DeserializeOwned>(
             .map_err(|e| ManifestProblems::one(format!("{kind}: {e}")))?;
         let declaration = resource.declaration();
 
-        // Accept the object if its `clusterRef` names this cluster. The reference defaults to the
-        // object's own namespace.
-        let name = &resource.cluster().name;
-        let namespace = resource
-            .cluster()
+        // Accept the object if its `clusterRef` names this cluster. A reference without a namespace
+        // means the object's own namespace.
+        let cluster_ref = resource.cluster();
+        let name = &cluster_ref.name;
+        let namespace = cluster_ref
             .namespace
             .as_ref()
             .unwrap_or(&declaration.namespace);
-        let missing_cluster = if namespace != cluster_namespace {
-            format!("of the namespace {namespace} in this file, only one of {cluster_namespace}")
-        } else if name != cluster_name {
-            format!("{name} in this file, only {cluster_name}")
-        } else {
+        if namespace == cluster_namespace && name == cluster_name {
             accepted.push(declaration);
             continue;
+        }
+
+        // The object refers to another cluster. Say whether the namespace or the name differs.
+        let missing_cluster = if namespace != cluster_namespace {
+            format!("of the namespace {namespace} in this file, only one of {cluster_namespace}")
+        } else {
+            format!("{name} in this file, only {cluster_name}")
         };
 
         let object_name = declaration.object;
@@ -137,12 +142,14 @@ fn declarations<K: MetadataCustomResource + DeserializeOwned>(
         ));
     }
 
-    // `admit` removes the objects that the tenant rules reject entirely. An object that stays may
-    // still have a problem, so report both.
+    // `admit` moves the declarations that the tenant rules refuse from `accepted` to `refused`. An
+    // accepted declaration may still have a problem, so report the problems in both lists.
     let refused = Tenants::of(cluster).admit(K::KIND, &mut accepted, &mut TenantClaims::new());
-    for object in refused.iter().chain(&accepted) {
-        let problem = object.problem.iter().map(MetadataProblem::message);
-        problems.extend(problem.map(|problem| format!("{kind} {}: {problem}", object.object)));
+    for declaration in refused.iter().chain(&accepted) {
+        if let Some(problem) = &declaration.problem {
+            let problem = MetadataProblem::message(problem);
+            problems.push(format!("{kind} {}: {problem}", declaration.object));
+        }
     }
     Ok(accepted)
 }

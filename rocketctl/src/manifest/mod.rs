@@ -161,28 +161,32 @@ fn non_string_metadata(metadata: &Value) -> Vec<String> {
         .collect()
 }
 
-/// Parses and validates a manifest. `old` is the current RocketCluster, against which the
-/// transition rules are checked.
+/// Parses and validates a manifest, which holds one RocketCluster and the objects that accompany
+/// it.
+///
+/// If the manifest changes an existing RocketCluster, `old` is that RocketCluster. The CRD's
+/// transition rules then check that the change is allowed.
 pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, ManifestProblems> {
-    let (clusters, others): (Vec<_>, Vec<_>) = parse_objects(text)
+    let (clusters, other_objects): (Vec<_>, Vec<_>) = parse_objects(text)
         .map_err(ManifestProblems::one)?
         .into_iter()
         .partition(|object| object["kind"] == "RocketCluster");
 
     // Check the objects as the API server would.
-    let mut resource = only_cluster(clusters)?;
-    normalize_cluster(&mut resource)?;
-    validate_against_crd(&resource, old)?;
-    let (metadata_resources, mut secrets) =
-        read_other_objects(others, &resource["metadata"]["namespace"])?;
+    let mut cluster_json = only_cluster(clusters)?;
+    normalize_cluster(&mut cluster_json)?;
+    validate_against_crd(&cluster_json, old)?;
+    let (metadata_json, mut secrets) =
+        read_other_objects(other_objects, &cluster_json["metadata"]["namespace"])?;
 
-    // Read the topics, consumer groups and users. Their problems are only collected here, because
-    // they are errors only for a local cluster.
+    // Read the topics, consumer groups and users. Their problems, such as a missing Secret, are
+    // collected rather than returned. They are errors only for a local cluster, because on
+    // Kubernetes the missing object may already exist.
     let rocket_cluster: RocketCluster =
-        api::from_value_strict(&resource).map_err(ManifestProblems::one)?;
+        api::from_value_strict(&cluster_json).map_err(ManifestProblems::one)?;
     let mut object_problems = Vec::new();
     let metadata_objects =
-        ManifestMetadata::from_objects(&rocket_cluster, &metadata_resources, &mut object_problems)?;
+        ManifestMetadata::from_objects(&rocket_cluster, &metadata_json, &mut object_problems)?;
     metadata_objects.add_user_secrets(&mut secrets, &mut object_problems);
 
     // Check the cluster as the operator would. No image is pulled, so any valid image name will do.
@@ -195,8 +199,8 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
     let mut cluster =
         validate(&rocket_cluster, &defaults).map_err(|invalid| ManifestProblems::all(invalid.0))?;
 
-    // Adapt the spec to running locally. The console is taken out of it, because it runs inside
-    // `rocketctl up` instead of as a pod.
+    // Adapt the spec to running locally. The console is taken out of the spec, because it runs
+    // inside `rocketctl up` instead of as a pod.
     let mut warnings = Vec::from_iter(cluster.security.warning().map(str::to_owned));
     remove_kubernetes_settings(&mut cluster, &mut warnings);
     let console = cluster.console.take();
@@ -209,6 +213,7 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
     check_broker_config(&cluster, &mut warnings)?;
     check_name_server_config(&cluster, &mut warnings)?;
 
+    // Warn if the manifest has users although authentication is off.
     if cluster.security.authentication.is_none()
         && let Some(user) = metadata_objects.user_names_by_secret().into_values().next()
     {
@@ -220,7 +225,7 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
         object_problems,
         metadata_objects,
         secrets,
-        resource,
+        resource: cluster_json,
         cluster,
         console,
         warnings,
@@ -265,9 +270,10 @@ fn normalize_cluster(resource: &mut Value) -> Result<(), ManifestProblems> {
     Ok(())
 }
 
-/// Validates the objects that accompany the RocketCluster. Returns the topics, consumer groups and
-/// users, with `cluster_namespace` as their default namespace, and separately the Secrets. Objects
-/// of other kinds are ignored.
+/// Validates the objects that accompany the RocketCluster in a manifest. Returns two collections:
+/// the topics, consumer groups and users, and the Secrets. Objects of other kinds are ignored.
+///
+/// A topic, consumer group or user without a namespace gets `cluster_namespace`.
 fn read_other_objects(
     objects: Vec<Value>,
     cluster_namespace: &Value,
@@ -278,8 +284,9 @@ fn read_other_objects(
     for mut object in objects {
         let kind = object["kind"].as_str().unwrap_or_default().to_owned();
         if kind == "Secret" {
-            // A Secret from another namespace belongs to a tenant. Qualify its name, so that it
-            // cannot collide with the cluster's own Secrets.
+            // A Secret outside the cluster's namespace belongs to a tenant of the cluster. Prefix
+            // the Secret's name with its namespace, so that it cannot collide with the cluster's
+            // own Secrets.
             let tenant_namespace = object["metadata"]["namespace"]
                 .as_str()
                 .filter(|namespace| cluster_namespace != namespace)
@@ -298,9 +305,10 @@ fn read_other_objects(
 
         strip_nulls(&mut object);
         let name = object["metadata"]["name"].as_str().unwrap_or_default();
-        let title = format!("{kind} {name}");
-        validate_against_crd(&object, None).map_err(|problems| {
-            ManifestProblems::all(problems.0.iter().map(|p| format!("{title}: {p}")))
+        let kind_and_name = format!("{kind} {name}");
+        let old_object = None;
+        validate_against_crd(&object, old_object).map_err(|problems| {
+            ManifestProblems::all(problems.0.iter().map(|p| format!("{kind_and_name}: {p}")))
         })?;
 
         if let Some(metadata) = object["metadata"].as_object_mut() {
@@ -384,9 +392,9 @@ fn check_broker_config(
     const PATH: &str = "spec.broker.config";
 
     let mut config = BrokerConfig::default();
-    let source = || ConfigValueOrigin::Flag(PATH);
+    let origin = || ConfigValueOrigin::Flag(PATH);
     for (key, value) in &cluster.broker.config {
-        match config.set(source(), key, value) {
+        match config.set(origin(), key, value) {
             Ok(SetConfigKeyOutcome::Unknown) => {
                 warnings.push(unknown_key(PATH, key, KEYS.iter().map(|k| k.name)))
             }
@@ -400,10 +408,10 @@ fn check_broker_config(
         }
     }
 
-    // Check the keys in combination, as a starting broker does. Set `brokerIP1` first, because
-    // building the settings would otherwise do a DNS lookup.
+    // Check that the keys are valid in combination, as a starting broker does. Set `brokerIP1` to a
+    // placeholder first. Without that key, `BrokerSettings::new` would do a DNS lookup.
     config
-        .set(source(), "brokerIP1", "127.0.0.1")
+        .set(origin(), "brokerIP1", "127.0.0.1")
         .and_then(|_| BrokerSettings::new(config))
         .map(drop)
         .map_err(|e| ManifestProblems::one(format!("{PATH}: {e}")))
@@ -589,8 +597,11 @@ fn check_string(schema: &Value, value: &Value, path: &str, problems: &mut Vec<St
     }
 }
 
-/// Reports the missing and unknown fields of an object, and validates the values of its known
-/// fields. `path` is the position of the object, and is empty at the top level.
+/// Checks the `fields` of a JSON object against its `schema`, and adds what is wrong to `problems`:
+/// missing fields, unknown fields, and invalid values of known fields.
+///
+/// `path` is the dotted path of the object, such as `spec.broker`. It is empty for the top-level
+/// object.
 fn check_fields(
     schema: &Value,
     fields: &Map<String, Value>,
@@ -608,7 +619,8 @@ fn check_fields(
     let allows_unknown_fields =
         properties.is_none() || schema["x-kubernetes-preserve-unknown-fields"] == true;
     for (name, field) in fields {
-        // These fields belong to every Kubernetes object and are not in the schema of a kind.
+        // Every Kubernetes object has these top-level fields, and the schema of a kind does not
+        // describe them.
         if path.is_empty() && matches!(name.as_str(), "apiVersion" | "kind" | "metadata" | "status")
         {
             continue;
@@ -620,8 +632,8 @@ fn check_fields(
             format!("{path}.{name}")
         };
 
-        // A field is described by name in `properties` or, if the object is a map, by
-        // `additionalProperties`.
+        // The schema describes a named field in `properties`. If the object is a map,
+        // `additionalProperties` describes all its values instead.
         if let Some(field_schema) = properties.and_then(|properties| properties.get(name)) {
             check_shape(field_schema, field, &field_path, problems);
         } else if schema["additionalProperties"].is_object() {

@@ -121,13 +121,13 @@ where
                 (value.map_err(|e| e.at(line))?, anchor)
             }
             Event::Alias(anchor) => {
-                // An anchor is recorded only once its value is complete, and the parser rejects
-                // unknown anchors. So a missing one means that this alias is inside the anchored
-                // value.
-                let Some((value, size)) = self.anchors.get(&anchor) else {
+                // The parser has already rejected aliases of unknown anchors. But `anchors` gets an
+                // anchor only once the anchored value is complete. So if the anchor is missing,
+                // this alias is inside the value to which it refers.
+                let Some((value, anchored_value_count)) = self.anchors.get(&anchor) else {
                     return Err(YamlNodeError::RecursiveAnchor.at(line));
                 };
-                self.value_count += size;
+                self.value_count += anchored_value_count;
                 return Ok(value.clone());
             }
             Event::SequenceStart(_, anchor, _) => {
@@ -143,14 +143,16 @@ where
 
         // The anchor ID 0 means that the node has no anchor.
         if anchor != 0 {
-            let size = self.value_count - count_before;
-            self.anchors.insert(anchor, (value.clone(), size));
+            let anchored_value_count = self.value_count - count_before;
+            self.anchors
+                .insert(anchor, (value.clone(), anchored_value_count));
         }
         Ok(value)
     }
 
-    /// Reads the entries of a map whose start event has been consumed. The events alternate between
-    /// keys and values. `depth` is that of the map itself, so 0 means the document's top level.
+    /// Reads the entries of a map whose start event has been consumed. The following events
+    /// alternate between keys and values. `depth` is the number of lists and maps around this map,
+    /// so it is 0 at the document's top level.
     fn read_map(&mut self, depth: usize) -> Result<Value, YamlError> {
         let mut fields = Map::new();
         let mut has_kind = false;
@@ -175,8 +177,9 @@ where
                 _ => return Err(YamlNodeError::InvalidKey(key).at(line)),
             };
 
-            // A second top-level `kind` means that a `---` is missing. Reject it, because letting
-            // the last duplicate key win would silently drop the first object.
+            // A second top-level `kind` means that the `---` between two objects is missing. Reject
+            // such a document, because the keys of the second object would silently overwrite those
+            // of the first.
             if depth == 0 && key == "kind" {
                 if has_kind {
                     return Err(YamlNodeError::JoinedObjects.at(line));
@@ -205,9 +208,11 @@ fn merge(fields: &mut Map<String, Value>, value: Value) -> Result<(), YamlNodeEr
     Ok(())
 }
 
-/// Converts a scalar to JSON. Without a tag, the type of an unquoted scalar is inferred, and any
-/// other scalar is a string. With `!!null`, `!!bool`, `!!int` or `!!float`, the inferred type must
-/// match the tag. `!!binary` is rejected, and all other tags yield a string.
+/// Converts a scalar to JSON. The type depends on the scalar's YAML tag:
+/// - Without a tag, the type of an unquoted scalar is inferred, and any other scalar is a string.
+/// - With `!!null`, `!!bool`, `!!int` or `!!float`, the type is inferred and must match the tag.
+/// - `!!binary` is rejected.
+/// - With any other tag, the scalar is a string.
 fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, YamlNodeError> {
     let Some(tag) = tag else {
         return if style == ScalarStyle::Plain {
@@ -224,13 +229,13 @@ fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, Ya
     };
 
     let value = plain(text)?;
-    let has_type = match expected_type {
+    let matches_tag = match expected_type {
         "null" => value.is_null(),
         "bool" => value.is_boolean(),
         "int" => value.is_i64(),
         _ => value.is_number(),
     };
-    if has_type {
+    if matches_tag {
         Ok(value)
     } else {
         Err(YamlNodeError::TagMismatch {
@@ -259,27 +264,28 @@ fn plain(text: &str) -> Result<Value, YamlNodeError> {
         return Err(YamlNodeError::NotFinite(text.to_owned()));
     }
 
-    // A number begins with a digit, a sign or a dot. As in Go's parser, underscores are ignored
-    // unless it begins with a dot. The text is not empty, because that is null.
-    let digits: String = match text.as_bytes()[0] {
+    // A number begins with a digit, a sign or a dot. Underscores in a number are ignored unless the
+    // number begins with a dot, as in Go's YAML parser. The text has a first byte, because empty
+    // text was handled as null above.
+    let number_text: String = match text.as_bytes()[0] {
         b'0'..=b'9' | b'+' | b'-' => text.chars().filter(|c| *c != '_').collect(),
         b'.' => text.to_owned(),
         _ => return Ok(text.into()),
     };
 
     // An integer that does not fit in an `i64` becomes a float.
-    if let Some(number) = parse_integer(&digits) {
+    if let Some(number) = parse_integer(&number_text) {
         return Ok(i64::try_from(number).map_or_else(|_| float(number as f64), Value::from));
     }
 
     // Rust's float parser also accepts words such as `+inf`, which are strings in YAML. So accept
     // only the characters of a decimal number.
-    let is_float = digits.bytes().any(|b| b.is_ascii_digit())
-        && digits
+    let is_decimal = number_text.bytes().any(|b| b.is_ascii_digit())
+        && number_text
             .bytes()
             .all(|b| b.is_ascii_digit() || b"+-.eE".contains(&b));
-    match digits.parse::<f64>() {
-        Ok(number) if is_float && number.is_finite() => Ok(float(number)),
+    match number_text.parse::<f64>() {
+        Ok(number) if is_decimal && number.is_finite() => Ok(float(number)),
         _ => Ok(text.into()),
     }
 }

@@ -239,25 +239,22 @@ async fn show_config(call: CommandContext) -> Result<()> {
     })
 }
 
-/// `updateBrokerConfig`: sets one key on the selected masters. With `--clusterName` and
-/// `--updateAllBroker`, it sets the key on the slaves too.
+/// `updateBrokerConfig`: sets one configuration key on the masters that `--brokerAddr` or
+/// `--clusterName` selects. With both `--clusterName` and `--updateAllBroker`, it sets the key on
+/// the slaves too.
 async fn update(call: CommandContext) -> Result<()> {
     let changes = BTreeMap::from([(
         call.require("key").to_owned(),
         call.require("value").to_owned(),
     )]);
-    let cluster_with_slaves = if call.get("updateAllBroker").is_some() {
-        call.get("clusterName")
-    } else {
-        None
-    };
-    let addresses = match cluster_with_slaves {
-        Some(cluster) => replica_groups(&call, cluster)
+    let includes_slaves = call.get("updateAllBroker").is_some();
+    let addresses = match call.get("clusterName") {
+        Some(cluster) if includes_slaves => replica_groups(&call, cluster)
             .await?
             .into_iter()
             .flat_map(|(master, slaves)| master.into_iter().chain(slaves))
             .collect(),
-        None => call.masters("brokerAddr", "clusterName").await?,
+        _ => call.masters("brokerAddr", "clusterName").await?,
     };
 
     for address in addresses {
@@ -534,12 +531,13 @@ async fn add_topic_rows(
     let groups = groups_of(call, &route, topic).await?;
     let shows_topic = !only_active || in_day_count > 0;
     if groups.is_empty() && shows_topic {
+        let (no_group, no_lag, no_out_tps) = ("", 0, "");
         listing.row([
             json!(topic),
-            json!(""),
-            json!(0),
+            json!(no_group),
+            json!(no_lag),
             json!(in_tps),
-            json!(""),
+            json!(no_out_tps),
             json!(in_day_count),
             json!("NO_CONSUMER"),
         ]);

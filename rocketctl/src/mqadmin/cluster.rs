@@ -128,8 +128,9 @@ struct ClusterMember {
     address: String,
 }
 
-/// Lists the masters and slaves of `selected_cluster`, or of all clusters if it is `None`. The
-/// members of one broker group are adjacent. Fails if the selected cluster does not exist.
+/// Lists the masters and slaves of `selected_cluster`, or of all clusters if none is selected. The
+/// members of one broker group are adjacent in the list. Fails if the selected cluster does not
+/// exist.
 fn list_members(info: &ClusterInfo, selected_cluster: Option<&str>) -> Result<Vec<ClusterMember>> {
     if let Some(name) = selected_cluster
         && !info.cluster_addr_table.contains_key(name)
@@ -146,17 +147,17 @@ fn list_members(info: &ClusterInfo, selected_cluster: Option<&str>) -> Result<Ve
         if selected_cluster.is_some_and(|name| name != cluster.as_str()) {
             continue;
         }
-        let brokers = broker_names
+        let broker_groups = broker_names
             .iter()
             .filter_map(|name| info.broker_addr_table.get(name));
-        for broker in brokers {
+        for group in broker_groups {
             members.extend(
-                broker
+                group
                     .broker_addrs
                     .iter()
                     .map(|(id, address)| ClusterMember {
                         cluster: cluster.clone(),
-                        broker_name: broker.broker_name.clone(),
+                        broker_name: group.broker_name.clone(),
                         broker_id: *id,
                         address: address.clone(),
                     }),
@@ -166,8 +167,9 @@ fn list_members(info: &ClusterInfo, selected_cluster: Option<&str>) -> Result<Ve
     Ok(members)
 }
 
-/// `clusterList`: prints a row for each broker with its load or, with `--moreStats`, its message
-/// totals. If no broker responds, the command fails after it has printed the table.
+/// `clusterList`: prints a row for each broker, with the broker's load. With `--moreStats`, the
+/// rows show message totals instead. If no broker responds, the command fails after it has printed
+/// the table.
 async fn list(call: CommandContext) -> Result<()> {
     repeat(call.number("interval")?, async || {
         let cluster_info = call.admin.cluster_info().await?;
@@ -176,7 +178,7 @@ async fn list(call: CommandContext) -> Result<()> {
             .iter()
             .map(|member| call.admin.broker_runtime_info(&member.address));
         let responses = join_all(requests).await;
-        let have_all_failed = !responses.is_empty() && responses.iter().all(Result::is_err);
+        let no_broker_responded = !responses.is_empty() && responses.iter().all(Result::is_err);
 
         let shows_totals = call.has("moreStats");
         let mut listing = ResultTable::new(if shows_totals { &TOTALS } else { &LOAD });
@@ -195,7 +197,7 @@ async fn list(call: CommandContext) -> Result<()> {
         }
         call.show(&listing)?;
 
-        if have_all_failed {
+        if no_broker_responded {
             bail!("no broker has told its load");
         }
         Ok(())
@@ -235,13 +237,14 @@ fn load_row(member: &ClusterMember, info: BrokerRuntimeInfo, now_ms: i64) -> [Va
     ]
 }
 
-/// `clusterRT`: sends test messages to each broker group and prints their mean round-trip time,
-/// repeatedly. With `--print true`, each result is a `|`-separated log line instead of a table row.
+/// `clusterRT`: repeatedly sends test messages to each broker group, and prints their mean
+/// round-trip time. With `--print true`, each result is a `|`-separated log line instead of a table
+/// row.
 async fn measure_round_trips(call: CommandContext) -> Result<()> {
     const HEADING_FORMAT: &str = "%-24s  %-24s  %-4s  %-8s  %-8s";
     const ROW_FORMAT: &str = "%-24s  %-24s  %-8.2f  %-16s  %-16s";
-    let amount = call.number("amount")?.unwrap_or(100_u32);
-    let size = call.number("size")?.unwrap_or(128);
+    let message_count = call.number("amount")?.unwrap_or(100_u32);
+    let message_bytes = call.number("size")?.unwrap_or(128);
     let prints_log_lines = call.parse_bool("print").unwrap_or(false);
     let machine = call.get("machine").unwrap_or("noname");
 
@@ -265,7 +268,8 @@ async fn measure_round_trips(call: CommandContext) -> Result<()> {
         let info = call.admin.cluster_info().await?;
         let mut members = list_members(&info, call.get("cluster"))?;
 
-        // Measure each broker group once. Its members are adjacent in the list.
+        // Keep one member of each broker group, so that each group is measured once. The members of
+        // a group are adjacent in the list.
         members.dedup_by(|a, b| a.broker_name == b.broker_name);
 
         for ClusterMember {
@@ -274,9 +278,10 @@ async fn measure_round_trips(call: CommandContext) -> Result<()> {
             ..
         } in members
         {
-            // Every broker has a topic with its own name, so messages to that topic reach only this
-            // broker group.
-            let (mean_ms, failures) = time_sends(&mut producer, &broker_name, amount, size).await;
+            // Each broker group has a topic that is named after the group. Messages to that topic
+            // reach only this group.
+            let (mean_ms, failures) =
+                time_sends(&mut producer, &broker_name, message_count, message_bytes).await;
             if prints_log_lines {
                 let time = java::seconds(java::parse_time("now")?);
                 say!("{time}|{machine}|{cluster}|{broker_name}|{mean_ms:.0}");
@@ -285,7 +290,7 @@ async fn measure_round_trips(call: CommandContext) -> Result<()> {
                     json!(cluster),
                     json!(broker_name),
                     json!(mean_ms),
-                    json!(amount - failures),
+                    json!(message_count - failures),
                     json!(failures),
                 ];
                 say!("{}", java::format(ROW_FORMAT, &cells));

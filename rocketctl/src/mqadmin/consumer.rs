@@ -172,7 +172,8 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     ),
 ];
 
-/// The fields of a group in the order of upstream's `SubscriptionGroupConfig`.
+/// Returns the name and value of each field of a group, in the order of upstream's
+/// `SubscriptionGroupConfig`.
 fn group_fields(group: &SubscriptionGroupConfig) -> [(&'static str, Value); 15] {
     let attributes = java::map(&group.attributes);
     [
@@ -261,8 +262,8 @@ async fn update(call: CommandContext) -> Result<()> {
             .with_context(|| format!("--groupRetryPolicy {policy}: expected a JSON object"))?;
     }
 
-    // Each change is `+name=value` or `-name`. The broker interprets the signs, so they stay part
-    // of the names.
+    // `--attributes` lists changes of the form `+name=value` or `-name`. The broker interprets the
+    // `+` and `-`, so they stay part of the names. A removal has an empty value.
     for change in call
         .get("attributes")
         .iter()
@@ -324,7 +325,8 @@ async fn update_list(call: CommandContext) -> Result<()> {
 async fn delete(call: CommandContext) -> Result<()> {
     let group = call.require("groupName");
     let removes_offsets = call.parse_bool("removeOffset").unwrap_or(false);
-    // `--brokerAddr` takes precedence over `--clusterName`.
+    // The cluster whose masters are addressed. It is `None` if `--brokerAddr` is given, because
+    // that option takes precedence over `--clusterName`.
     let selected_cluster = match call.get("brokerAddr") {
         Some(_) => None,
         None => call.get("clusterName"),
@@ -358,17 +360,17 @@ async fn delete(call: CommandContext) -> Result<()> {
 /// `getConsumerConfig`: prints the settings of a consumer group for each broker group that has it.
 async fn show_config(call: CommandContext) -> Result<()> {
     let group = call.require("groupName");
-    let info = call.admin.cluster_info().await?;
+    let cluster_info = call.admin.cluster_info().await?;
     let mut configs = BTreeMap::new();
-    for (name, broker) in &info.broker_addr_table {
+    for (broker_name, broker_group) in &cluster_info.broker_addr_table {
         // Ask the member with the lowest id, which is the master if there is one.
-        let address = broker
+        let address = broker_group
             .broker_addrs
             .values()
             .next()
             .context("a broker without an address")?;
         if let Some(config) = call.admin.subscription_group(address, group).await? {
-            configs.insert((broker.cluster.clone(), name.clone()), config);
+            configs.insert((broker_group.cluster.clone(), broker_name.clone()), config);
         }
     }
 
@@ -378,12 +380,12 @@ async fn show_config(call: CommandContext) -> Result<()> {
 
     let json: Vec<Value> = configs
         .iter()
-        .map(|((cluster, broker), config)| json!({"clusterName": cluster, "brokerName": broker, "config": config}))
+        .map(|((cluster, broker_name), config)| json!({"clusterName": cluster, "brokerName": broker_name, "config": config}))
         .collect();
     call.output.show(&json, || {
-        for ((cluster, broker), config) in &configs {
-            let line = "=".repeat(29);
-            say!("{line}{cluster}:{broker}{line}");
+        for ((cluster, broker_name), config) in &configs {
+            let separator = "=".repeat(29);
+            say!("{separator}{cluster}:{broker_name}{separator}");
             for (name, value) in group_fields(config) {
                 let value = if value.is_null() { json!("") } else { value };
                 say!("{}", java::format("%-40s=  %s", &[json!(name), value]));
@@ -470,7 +472,7 @@ async fn show_progress(call: CommandContext) -> Result<()> {
     };
     let stats = consume_stats(&call, group, call.get("topicName")).await?;
     let shows_clients = call.parse_bool("showClientIP") == Some(true);
-    let (layout, owners) = if shows_clients {
+    let (layout, client_by_queue) = if shows_clients {
         (&QUEUES_WITH_CLIENTS, queue_owners(&call, group).await?)
     } else {
         (&QUEUES, BTreeMap::new())
@@ -484,8 +486,9 @@ async fn show_progress(call: CommandContext) -> Result<()> {
         let lag =
             offsets.broker_offset - offsets.consumer_offset - offsets.filtered_count.unwrap_or(0);
 
-        // In-flight messages have been pulled, but not committed. That range may include filtered
-        // messages, so limit the count to the lag if the broker reports filtering.
+        // In-flight messages have been pulled, but not committed. Unlike the lag, their count
+        // includes the messages that the filter excludes. So if the broker reports such messages,
+        // cap the count at the lag.
         let mut inflight = offsets.pull_offset.unwrap_or_default() - offsets.consumer_offset;
         if offsets.filtered_count.is_some() {
             inflight = inflight.min(lag);
@@ -505,7 +508,9 @@ async fn show_progress(call: CommandContext) -> Result<()> {
             json!(offsets.consumer_offset),
         ];
         if shows_clients {
-            cells.push(json!(owners.get(queue).map_or("N/A", String::as_str)));
+            cells.push(json!(
+                client_by_queue.get(queue).map_or("N/A", String::as_str)
+            ));
         }
         cells.extend([json!(lag), json!(inflight), json!(last_time)]);
         listing.row(cells);
@@ -552,7 +557,8 @@ async fn queue_owners(
     Ok(owners)
 }
 
-/// `consumerProgress` without `-g`: one row for each group that has a retry topic.
+/// `consumerProgress` without `--groupName`: prints one row for each consumer group. The groups are
+/// found through their retry topics.
 async fn show_all_groups(call: CommandContext) -> Result<()> {
     let mut listing = ResultTable::new(&GROUPS);
     for topic in call.admin.topic_list().await?.topic_list {
@@ -567,17 +573,17 @@ async fn show_all_groups(call: CommandContext) -> Result<()> {
             .unwrap_or_default();
         let connection = connection_if_online(&call, group).await?;
 
-        let (version, kind, model) = match &connection {
+        let (version, consume_type, message_model) = match &connection {
             Some(connection) => describe_consumers(connection),
             None => ("OFFLINE".to_owned(), "", ""),
         };
 
         listing.row([
             json!(group),
-            json!(connection.map_or(0, |c| c.connection_set.len())),
+            json!(connection.map_or(0, |online| online.connection_set.len())),
             json!(version),
-            json!(kind),
-            json!(model),
+            json!(consume_type),
+            json!(message_model),
             json!(stats.consume_tps as i64),
             json!(consumer_lag(&stats)),
         ]);
@@ -614,7 +620,8 @@ pub(super) async fn connection(call: &CommandContext, group: &str) -> Result<Con
         .with_context(|| format!("the consumer group {group} is offline, or no broker knows it"))
 }
 
-/// The connected consumers of a group; `None` if it is offline or no broker knows it.
+/// Returns the connected consumers of a group, or `None` if the group is offline or unknown to the
+/// brokers.
 ///
 /// Asks the broker given with `--brokerAddr`, or else the brokers of the group's retry topic. The
 /// first response that lists consumers is returned, because every consumer connects to all of those
@@ -623,7 +630,8 @@ pub(super) async fn connection_if_online(
     call: &CommandContext,
     group: &str,
 ) -> Result<Option<ConsumerConnection>> {
-    // Not every calling command defines `--brokerAddr`, and `call.get` requires a defined option.
+    // Some commands that call this function do not define the option `--brokerAddr`. `call.get`
+    // works only for defined options, so use `try_get_one`.
     let brokers = match call.matches.try_get_one::<String>("brokerAddr") {
         Ok(Some(address)) => vec![address.trim().to_owned()],
         _ => {
@@ -679,7 +687,7 @@ pub(super) async fn running_info(
     Err(last_error.map_or_else(|| anyhow::anyhow!("no broker knows {client}"), Into::into))
 }
 
-/// Upstream's `ConsumerRunningInfo.formatString`.
+/// Formats a consumer's report as text, like upstream's `ConsumerRunningInfo.formatString`.
 fn format_running_info(info: &ConsumerRunningInfo) -> String {
     let mut text = "#Consumer Properties#\n".to_owned();
     for (name, value) in &info.properties {
@@ -714,8 +722,8 @@ fn format_running_info(info: &ConsumerRunningInfo) -> String {
 
 /// Formats the three sections of a consumer's report that have one line for each queue.
 ///
-/// The layout is upstream's, in which the topic column of a heading is not always as wide as that
-/// of its rows.
+/// The column widths are copied from upstream, where a heading and its rows do not always have the
+/// same `topic_width`.
 fn format_queue_sections(info: &ConsumerRunningInfo) -> String {
     let heading = |topic_width: usize, last_title: &str| {
         format!(
@@ -771,7 +779,8 @@ fn format_queue_sections(info: &ConsumerRunningInfo) -> String {
     text
 }
 
-/// The section of a consumer's report with the latencies and rates of each topic.
+/// Formats the section of a consumer's report that shows the response times (RT) and the rates
+/// (TPS) of each topic.
 fn format_rate_section(info: &ConsumerRunningInfo) -> String {
     let titles = [
         "#Topic",
@@ -829,7 +838,8 @@ fn blocked_queues(client: &str, info: &ConsumerRunningInfo, now_ms: i64) -> Vec<
     for (queue, state) in info.mq_table.iter() {
         let queue_name = java::queue(queue);
         if !is_orderly {
-            // A concurrent consumer is stuck if it has messages, but has long consumed none.
+            // A concurrent consumer is stuck if it has cached messages, but has not consumed any
+            // for a long time.
             let idle_ms = now_ms - state.last_consume_timestamp;
             if idle_ms > MAX_IDLE_MS && state.cached_msg_count > 0 {
                 lines.push(format!(
@@ -854,14 +864,14 @@ fn blocked_queues(client: &str, info: &ConsumerRunningInfo, now_ms: i64) -> Vec<
 }
 
 /// `consumerStatus`: prints the report of the consumer given with `--clientId`. Without that
-/// option, it writes the report of each member to a file, lists the files, and checks the group for
-/// problems.
+/// option, the command writes the report of each member of the group to a file, lists the files,
+/// and checks the group for problems.
 async fn show_status(call: CommandContext) -> Result<()> {
     const COLUMNS: &str = "%-10s %-40s %-20s %s";
     let group = call.require("consumerGroup");
-    let jstack = call.has("jstack");
+    let with_stack_traces = call.has("jstack");
     if let Some(client) = call.get("clientId") {
-        let info = running_info(&call, group, client, jstack).await?;
+        let info = running_info(&call, group, client, with_stack_traces).await?;
         crate::output::print(&format_running_info(&info));
         return Ok(());
     }
@@ -880,9 +890,9 @@ async fn show_status(call: CommandContext) -> Result<()> {
     );
 
     // Each consumer's report goes to a file, in a directory named after the current time.
-    let mut infos = BTreeMap::new();
+    let mut info_by_client = BTreeMap::new();
     for member in &connection.connection_set {
-        let info = match running_info(&call, group, &member.client_id, jstack).await {
+        let info = match running_info(&call, group, &member.client_id, with_stack_traces).await {
             Ok(info) => info,
             Err(error) => {
                 eprintln!("mqadmin: {}: {error:#}", member.client_id);
@@ -894,10 +904,10 @@ async fn show_status(call: CommandContext) -> Result<()> {
         std::fs::create_dir_all(now_ms.to_string())
             .and_then(|()| std::fs::write(&file, format_running_info(&info)))
             .with_context(|| format!("cannot write {file}"))?;
-        infos.insert(member.client_id.clone(), info);
+        info_by_client.insert(member.client_id.clone(), info);
 
         let cells = [
-            json!(infos.len()),
+            json!(info_by_client.len()),
             json!(member.client_id),
             json!(version_name(member.version)),
             json!(file),
@@ -905,7 +915,7 @@ async fn show_status(call: CommandContext) -> Result<()> {
         say!("{}", java::format(COLUMNS, &cells));
     }
 
-    print_group_analysis(&infos, now_ms);
+    print_group_analysis(&info_by_client, now_ms);
     Ok(())
 }
 
@@ -1002,16 +1012,16 @@ async fn show_producers(call: CommandContext) -> Result<()> {
     let route = call.admin.require_route(topic).await?;
 
     let mut listing = ResultTable::new(&PRODUCERS);
-    // Show the list of the first broker that has producers of the group. A new producer may not be
-    // connected to all brokers yet.
+    // Ask the topic's brokers in turn, because a new producer may not be connected to all of them
+    // yet. Show the producers of the first broker that has any.
     for address in route
         .broker_datas
         .iter()
-        .filter_map(|b| select_broker_addr(&route, &b.broker_name))
+        .filter_map(|broker| select_broker_addr(&route, &broker.broker_name))
     {
         let connection = match call.admin.producer_connection(&address, group).await {
             Ok(connection) if !connection.connection_set.is_empty() => connection,
-            // An error without a response code means that the request itself failed.
+            // An error without a response code means that the broker did not respond.
             Err(error) if error.code().is_none() => return Err(error.into()),
             // This broker has no producer of the group, which it reports as an error or as an empty
             // list.
@@ -1019,8 +1029,14 @@ async fn show_producers(call: CommandContext) -> Result<()> {
         };
 
         for (index, member) in connection.connection_set.iter().enumerate() {
-            let [id, address, language, version] = client_cells(member);
-            listing.row([json!(index + 1), id, address, language, version]);
+            let [client_id, client_address, language, version] = client_cells(member);
+            listing.row([
+                json!(index + 1),
+                client_id,
+                client_address,
+                language,
+                version,
+            ]);
         }
         return call.show(&listing);
     }

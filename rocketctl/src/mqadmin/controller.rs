@@ -160,23 +160,23 @@ async fn selected_groups(call: &CommandContext) -> Result<Vec<BrokerData>> {
 /// `getSyncStateSet`: prints the controller's view of each selected broker group: its master, and
 /// which replicas are in sync.
 async fn show_sync_state(call: &CommandContext) -> Result<()> {
-    let names = match call.get("brokerName") {
+    let group_names = match call.get("brokerName") {
         Some(name) => vec![name.to_owned()],
         None => selected_groups(call)
             .await?
             .into_iter()
-            .map(|data| data.broker_name)
+            .map(|group_data| group_data.broker_name)
             .collect(),
     };
 
     let groups = controller(call)
-        .sync_state(&names)
+        .sync_state(&group_names)
         .await?
         .replicas_info_table;
     if groups.is_empty() {
         bail!(
             "the controller has elected no master for {}",
-            names.join(", ")
+            group_names.join(", ")
         );
     }
 
@@ -229,28 +229,28 @@ struct EpochEntry {
 /// broker groups.
 async fn show_epochs(call: &CommandContext) -> Result<()> {
     let groups = selected_groups(call).await?.into_iter();
-    let mut caches = BTreeMap::new();
-    for address in groups.flat_map(|data| data.broker_addrs.into_values()) {
+    let mut epochs_by_address = BTreeMap::new();
+    for address in groups.flat_map(|group_data| group_data.broker_addrs.into_values()) {
         let request = RemotingCommand::request(request_code::GET_BROKER_EPOCH_CACHE);
         let response = call.admin.call(&address, request).await?;
-        let mut cache: EpochEntryCache = response
+        let mut epochs: EpochEntryCache = response
             .json()
             .with_context(|| format!("response of {address}"))?;
 
         // The current epoch has no end yet, so show the end of the log.
-        if let Some(last) = cache.epoch_list.last_mut() {
-            last.end_offset = cache.max_offset;
+        if let Some(current_epoch) = epochs.epoch_list.last_mut() {
+            current_epoch.end_offset = epochs.max_offset;
         }
-        caches.insert(address, cache);
+        epochs_by_address.insert(address, epochs);
     }
 
-    call.output.show(&caches, || {
-        for (address, cache) in &caches {
-            say!("\n#clusterName\t{}", cache.cluster_name);
-            say!("#brokerName\t{}", cache.broker_name);
+    call.output.show(&epochs_by_address, || {
+        for (address, epochs) in &epochs_by_address {
+            say!("\n#clusterName\t{}", epochs.cluster_name);
+            say!("#brokerName\t{}", epochs.broker_name);
             say!("#brokerAddr\t{address}");
-            say!("#brokerId\t{}", cache.broker_id);
-            for entry in &cache.epoch_list {
+            say!("#brokerId\t{}", epochs.broker_id);
+            for entry in &epochs.epoch_list {
                 say!(
                     "#Epoch: EpochEntry{{epoch={}, startOffset={}, endOffset={}}}",
                     entry.epoch,

@@ -103,12 +103,12 @@ async fn user_groups(
 /// a JSON file.
 async fn export_metadata(call: CommandContext) -> Result<()> {
     let includes_retry_and_dlq = call.has("specialTopic");
-    let only_topics = call.has("topic");
-    let only_groups = call.has("subscriptionGroup");
+    let has_topic_option = call.has("topic");
+    let has_group_option = call.has("subscriptionGroup");
 
-    // The export of a single broker has either its topics or its groups.
+    // The export of a single broker contains either its topics or its groups, never both.
     if let Some(address) = call.get("brokerAddr") {
-        return match (only_topics, only_groups) {
+        return match (has_topic_option, has_group_option) {
             (true, _) => {
                 let table = user_topics(&call, address, includes_retry_and_dlq).await?;
                 write(&call, "topic", &json!({"topicConfigTable": table}))
@@ -125,8 +125,9 @@ async fn export_metadata(call: CommandContext) -> Result<()> {
         };
     }
 
-    // For a cluster, merge the topics and groups of all masters. Queue counts are added up, and the
-    // other settings are those of the last master.
+    // For a cluster, merge the topics and groups of all masters. If several masters have the same
+    // topic or group, their queue counts are added up. The other settings come from the last of
+    // these masters.
     let mut all_topics: BTreeMap<String, TopicConfig> = BTreeMap::new();
     let mut all_groups: BTreeMap<String, SubscriptionGroupConfig> = BTreeMap::new();
     for address in call.admin.masters(call.get("clusterName")).await?.values() {
@@ -145,9 +146,10 @@ async fn export_metadata(call: CommandContext) -> Result<()> {
         }
     }
 
-    // With neither option, or with both, the document has both tables.
-    let includes_topics = only_topics || !only_groups;
-    let includes_groups = only_groups || !only_topics;
+    // `--topic` or `--subscriptionGroup` alone selects one table. With neither option, or with
+    // both, the document has both tables.
+    let includes_topics = has_topic_option || !has_group_option;
+    let includes_groups = has_group_option || !has_topic_option;
     let mut document = json!({"exportTime": java::parse_time("now")?});
     if includes_topics {
         document["topicConfigTable"] = json!(all_topics);
@@ -156,7 +158,7 @@ async fn export_metadata(call: CommandContext) -> Result<()> {
         document["subscriptionGroupTable"] = json!(all_groups);
     }
 
-    let file_name = match (only_topics, only_groups) {
+    let file_name = match (has_topic_option, has_group_option) {
         (true, _) => "topic",
         (_, true) => "subscriptionGroup",
         _ => "metadata",
@@ -188,35 +190,35 @@ async fn export_configs(call: CommandContext) -> Result<()> {
 
     let cluster = call.get("clusterName");
     let masters = call.admin.masters(cluster).await?;
-    let mut configs = BTreeMap::new();
-    for (name, address) in &masters {
+    let mut configs_by_broker = BTreeMap::new();
+    for (broker_name, address) in &masters {
         let mut values = call.admin.broker_config(address).await?.values;
         values.retain(|key, _| EXPORTED_KEYS.contains(&key.as_str()));
-        configs.insert(name, values);
+        configs_by_broker.insert(broker_name, values);
     }
 
-    let info = call.admin.cluster_info().await?;
-    let brokers = info
+    let cluster_info = call.admin.cluster_info().await?;
+    let broker_groups = cluster_info
         .broker_addr_table
         .values()
-        .filter(|broker| Some(broker.cluster.as_str()) == cluster);
-    let broker_count: usize = brokers.map(|broker| broker.broker_addrs.len()).sum();
+        .filter(|group| Some(group.cluster.as_str()) == cluster);
+    let broker_count: usize = broker_groups.map(|group| group.broker_addrs.len()).sum();
 
-    let value = json!({
-        "brokerConfigs": configs,
+    let document = json!({
+        "brokerConfigs": configs_by_broker,
         "clusterScale": {
             "namesrvSize": call.admin.name_server_addresses().await?.len(),
             "masterBrokerSize": masters.len(),
             "slaveBrokerSize": broker_count - masters.len(),
         },
     });
-    write(&call, "configs", &value)
+    write(&call, "configs", &document)
 }
 
 /// `exportMetrics`: writes the load and the client versions of each master, and the total traffic
 /// of the cluster, to `metrics.json`.
 async fn export_metrics(call: CommandContext) -> Result<()> {
-    let mut report = BTreeMap::new();
+    let mut reports_by_broker = BTreeMap::new();
     let mut total_rates: BTreeMap<&str, f64> = BTreeMap::new();
     let mut total_day_counts: BTreeMap<&str, i64> = BTreeMap::new();
     for (broker_name, address) in call.admin.masters(call.get("clusterName")).await? {
@@ -231,7 +233,10 @@ async fn export_metrics(call: CommandContext) -> Result<()> {
 
         let groups = user_groups(&call, &address).await?;
         let clients = client_versions(&call, &address, &groups).await?;
-        let topic_count = user_topics(&call, &address, false).await?.len();
+        let includes_retry_and_dlq = false;
+        let topic_count = user_topics(&call, &address, includes_retry_and_dlq)
+            .await?
+            .len();
 
         let stat = |key: &str| stats.raw_table.get(key).cloned();
         let broker_report = json!({
@@ -249,11 +254,11 @@ async fn export_metrics(call: CommandContext) -> Result<()> {
             },
             "runtimeVersion": {"rocketmqVersion": stat("brokerVersionDesc"), "clientInfo": clients},
         });
-        report.insert(broker_name, broker_report);
+        reports_by_broker.insert(broker_name, broker_report);
     }
 
     let document = json!({
-        "evaluateReport": report,
+        "evaluateReport": reports_by_broker,
         "totalData": {"totalTps": total_rates, "totalOneDayNum": total_day_counts},
     });
     write(&call, "metrics", &document)

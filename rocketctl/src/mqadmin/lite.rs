@@ -189,14 +189,18 @@ async fn show_parent_topic(call: CommandContext) -> Result<()> {
 /// parent topic.
 async fn show_lite_topic(call: CommandContext) -> Result<()> {
     const ROW: &str = "%-50.40s %-14s %-14s %-30s %-12s %-18s ";
-    let topic = call.require(PARENT.long);
-    let name = call.require("liteTopic");
-    let ask = async |address: &str| call.admin.lite_topic_info(address, topic, name).await;
+    let parent_topic = call.require(PARENT.long);
+    let lite_topic = call.require("liteTopic");
+    let ask = async |address: &str| {
+        call.admin
+            .lite_topic_info(address, parent_topic, lite_topic)
+            .await
+    };
     let responses = ask_each(&call, ask).await?;
 
     call.output.show(&responses, || {
-        let queue = protocol::lite::queue_name(topic, name);
-        say!("Lite Topic Info: [{topic}] [{name}] [{queue}]");
+        let queue = protocol::lite::queue_name(parent_topic, lite_topic);
+        say!("Lite Topic Info: [{parent_topic}] [{lite_topic}] [{queue}]");
         print_heading(
             ROW,
             "#Broker Name|#MinOffset|#MaxOffset|#LastUpdate|#Sharding|#SubClientCount",
@@ -271,8 +275,9 @@ async fn show_client(call: CommandContext) -> Result<()> {
     })
 }
 
-/// `getLiteGroupInfo`: prints the total lag of a group. With `--liteTopic` it also prints the
-/// group's offsets in that lite topic, and otherwise the lite topics that lag most.
+/// `getLiteGroupInfo`: prints the total lag of a consumer group. With `--liteTopic`, also prints
+/// the group's offsets in that lite topic. Without that option, also prints the lite topics that
+/// lag most.
 async fn show_group(call: CommandContext) -> Result<()> {
     let topic = call.require(PARENT.long);
     let group = call.require(GROUP.long);

@@ -205,8 +205,10 @@ fn property_or_null<'a>(message: &'a MessageExt, name: &str) -> &'a str {
     message.properties.get(name).map_or("null", String::as_str)
 }
 
-/// Whether a group has consumed a message (upstream: `messageTrackDetail`). Returns the name of
-/// upstream's `TrackType` and, if the group is offline or cannot be queried, the reason.
+/// Determines whether a consumer group has consumed a message (upstream: `messageTrackDetail`).
+///
+/// Returns the name of a value of upstream's `TrackType` enum, and an error description. The
+/// description is set only if the group is offline or cannot be queried.
 async fn track(
     call: &CommandContext,
     route: &TopicRouteData,
@@ -232,9 +234,9 @@ async fn track(
         Err(error) => return ("UNKNOWN", Some(format!("{error:#}"))),
     };
 
-    // `track_type` compares the message with the group's offset in its queue. A queue id is unique
-    // only within a broker, so find the name of the broker whose address is the message's
-    // `store_host`.
+    // `track_type` compares the message's offset with the group's offset in the same queue. A queue
+    // is identified by a broker name and a queue id, but the message has only its broker's address
+    // (`store_host`). So look up the broker names with that address.
     let store_host = message.store_host.to_string();
     let broker_names: Vec<&str> = route
         .broker_datas
@@ -288,8 +290,10 @@ async fn show(
 }
 
 impl MessagePrintOptions {
-    /// Prints the fields of a message and its `tracks`, which are JSON objects that say whether
-    /// each group has consumed it. Also writes the body to a file, and prints that file's path.
+    /// Prints the fields of a message, followed by its `tracks`. Each track is a JSON object that
+    /// says whether one consumer group has consumed the message.
+    ///
+    /// Also writes the message's body to a file, and prints that file's path.
     fn print(&self, message: &MessageExt, tracks: &[Value]) {
         let bracketed = |name| format!("[{}]", property_or_null(message, name));
         let rows = [
@@ -308,7 +312,8 @@ impl MessagePrintOptions {
             ("System Flag:", message.sys_flag.to_string()),
             ("Properties:", java::map(&message.properties)),
         ];
-        // The offset id is the first row.
+
+        // Skip the first row, "OffsetID", unless the offset id is to be printed.
         let skipped_rows = usize::from(!self.prints_offset_msg_id);
         for (name, value) in rows.iter().skip(skipped_rows) {
             say!("{name:<20} {value}");
@@ -331,12 +336,12 @@ impl MessagePrintOptions {
             say!("WARN: No Consumer");
         }
         for track in tracks {
-            let text = |name| java::format("%s", std::slice::from_ref(&track[name]));
+            let field_text = |name| java::format("%s", std::slice::from_ref(&track[name]));
             say!(
                 "MessageTrack [consumerGroup={}, trackType={}, exceptionDesc={}]",
-                text("consumerGroup"),
-                text("trackType"),
-                text("exceptionDesc")
+                field_text("consumerGroup"),
+                field_text("trackType"),
+                field_text("exceptionDesc")
             );
         }
     }
@@ -431,26 +436,28 @@ async fn resend(call: &CommandContext, messages: &[MessageExt]) -> Result<()> {
     Ok(())
 }
 
-/// Asks the broker that stores each message to deliver it to the push consumer `client`, which
-/// consumes it at once. Prints the consumer's results. The offsets of the group do not change.
+/// Has each message consumed at once by the push consumer `client_id`, and prints the results. Each
+/// message is delivered by the broker that stores it. The consumer group's offsets do not change.
 async fn consume_directly(
     call: &CommandContext,
     route: &TopicRouteData,
     messages: &[MessageExt],
     group: &str,
-    client: &str,
+    client_id: &str,
 ) -> Result<()> {
-    let info = running_info(call, group, client, false).await?;
+    let with_thread_stacks = false;
+    let info = running_info(call, group, client_id, with_thread_stacks).await?;
     let is_push_consumer = info
         .properties
         .get("PROP_CONSUME_TYPE")
         .is_some_and(|kind| kind == "CONSUME_PASSIVELY");
     if !is_push_consumer {
-        bail!("{client} is no push consumer: only those can be handed a message");
+        bail!("{client_id} is no push consumer: only those can be handed a message");
     }
 
     for message in messages {
-        // Find the broker group that stored the message, and prefer its current master.
+        // Find the broker group that stored the message. Send the request to that group's current
+        // master if there is one.
         let store_host = message.store_host.to_string();
         let broker = route
             .broker_datas
@@ -460,16 +467,16 @@ async fn consume_directly(
         let address = select_broker_addr(route, &broker.broker_name).unwrap_or(store_host);
         let result = call
             .admin
-            .consume_directly(&address, group, client, message, &broker.broker_name)
+            .consume_directly(&address, group, client_id, message, &broker.broker_name)
             .await?;
 
-        let text = |value: &Option<String>| value.clone().unwrap_or("null".to_owned());
+        let text_or_null = |value: &Option<String>| value.clone().unwrap_or("null".to_owned());
         say!(
             "ConsumeMessageDirectlyResult [order={}, autoCommit={}, consumeResult={}, remark={}, spentTimeMills={}]",
             result.order,
             result.auto_commit,
-            text(&result.consume_result),
-            text(&result.remark),
+            text_or_null(&result.consume_result),
+            text_or_null(&result.remark),
             result.spent_time_mills
         );
     }
@@ -499,7 +506,8 @@ const INDEX_KEYS: TableLayout = TableLayout {
     ],
 };
 
-/// `queryMsgByKey`: lists the messages that have a key or, with `--keyType T`, a tag.
+/// `queryMsgByKey`: lists the messages that have the key `--msgKey`. With `--keyType T`, the value
+/// of `--msgKey` is a tag instead.
 async fn query_by_key(call: CommandContext) -> Result<()> {
     const HOUR_MS: i64 = 3_600_000;
     let topic = call.require("topic");
@@ -514,13 +522,15 @@ async fn query_by_key(call: CommandContext) -> Result<()> {
     };
     let begin = call.time("beginTimestamp")?;
     let end = call.time("endTimestamp")?;
+    let max_count = call.number("maxNum")?.unwrap_or(64);
     let query = MessageKeyQuery {
         store_time_range_ms: (begin.unwrap_or(0), end.unwrap_or(i64::MAX)),
         previous_page_last_key: call.get("lastKey"),
-        ..MessageKeyQuery::new(topic, kind, key, call.number("maxNum")?.unwrap_or(64))
+        ..MessageKeyQuery::new(topic, kind, key, max_count)
     };
 
-    // Either `--keyType` or `--lastKey` selects the paged query, whose rows include an index key.
+    // With `--keyType` or `--lastKey`, the results come in pages. The table then has an extra
+    // column with each message's index key.
     let is_paged = call.get("keyType").is_some() || query.previous_page_last_key.is_some();
     let mut messages = if is_paged {
         query_pages(&call, &route, &query).await?
@@ -532,27 +542,28 @@ async fn query_by_key(call: CommandContext) -> Result<()> {
         bail!("{topic} has no message with the {kind_name} {key}");
     }
 
-    let mut listing = ResultTable::new(if is_paged { &INDEX_KEYS } else { &KEYS });
+    let mut table = ResultTable::new(if is_paged { &INDEX_KEYS } else { &KEYS });
     for message in &messages {
         let id = message.unique_id();
         let physical_offset = message.physical_offset;
         let queue_id = json!(message.queue_id);
         let queue_offset = json!(message.queue_offset);
         if is_paged {
-            // The user passes this key as `--lastKey` to get the next page. It has upstream's
-            // format, which begins with the store time rounded down to the hour.
+            // The user passes the last row's index key as `--lastKey` to get the next page. The
+            // index key has upstream's format, which begins with the store time rounded down to the
+            // hour.
             let hour_start_ms = message.store_timestamp / HOUR_MS * HOUR_MS;
             let index_key =
                 format!("{hour_start_ms}@{topic}@{key_type}@{key}@{id}@{physical_offset}");
-            listing.row([json!(id), queue_id, queue_offset, json!(index_key)]);
+            table.row([json!(id), queue_id, queue_offset, json!(index_key)]);
         } else {
-            listing.row([json!(id), queue_id, queue_offset]);
+            table.row([json!(id), queue_id, queue_offset]);
         }
     }
 
-    let values: Vec<Value> = messages.iter().map(as_json).collect();
+    let json_messages: Vec<Value> = messages.iter().map(as_json).collect();
     call.output
-        .show(&values, || crate::output::print(&listing.text()))
+        .show(&json_messages, || crate::output::print(&table.text()))
 }
 
 /// Fetches one page of results from each broker of the route. Each page is sorted newest first.
@@ -631,27 +642,28 @@ async fn query_by_offset(call: CommandContext) -> Result<()> {
 
 const TRACE: &str = "%-10s %-20s %-20s %-20s %-10s %-10s";
 
-/// `queryMsgTraceById`: prints the trace records of a message, first the producers' and then those
-/// of each consumer group.
+/// `queryMsgTraceById`: prints the trace records of a message. The producers' records come first,
+/// followed by the records of each consumer group.
 async fn query_trace(call: CommandContext) -> Result<()> {
     let topic = call.get("traceTopic").unwrap_or(TRACE_TOPIC);
     let id = call.require("msgId");
     let route = call.admin.require_route(topic).await?;
     let max_count = call.number("maxNum")?.unwrap_or(64);
 
-    // Clients store their trace records as messages in the trace topic, with the ids of the traced
-    // messages as keys.
+    // Clients store their trace records in messages of the trace topic. The keys of such a message
+    // are the ids of the traced messages, so search for `id` as a key.
     let query = MessageKeyQuery::new(topic, MessageKeyKind::Key, id, max_count);
     let mut trace_messages = call.admin.query_topic(&route, &query).await?;
     retain_in_time_range(&call, &mut trace_messages)?;
 
     let mut producer_rows = Vec::new();
-    let mut consumer_rows: BTreeMap<String, Vec<TraceRow>> = BTreeMap::new();
+    let mut consumer_rows_by_group: BTreeMap<String, Vec<TraceRow>> = BTreeMap::new();
     for message in &trace_messages {
         for record in message.trace_records(id) {
             let kind = match record.trace_type {
                 TraceType::Pub => "Pub",
-                // Only `SubAfter` has the result of a consumption, so `SubBefore` gets no row.
+                // A consumption is traced before and after it runs. Only the second record has the
+                // result, so the first gets no row.
                 TraceType::SubBefore => continue,
                 TraceType::SubAfter => "Sub",
             };
@@ -666,18 +678,22 @@ async fn query_trace(call: CommandContext) -> Result<()> {
             if record.trace_type == TraceType::Pub {
                 producer_rows.push(row)
             } else {
-                consumer_rows.entry(record.group).or_default().push(row)
+                consumer_rows_by_group
+                    .entry(record.group)
+                    .or_default()
+                    .push(row)
             }
         }
     }
 
     let json: Vec<Value> = producer_rows
         .iter()
-        .chain(consumer_rows.values().flatten())
+        .chain(consumer_rows_by_group.values().flatten())
         .map(trace_row_json)
         .collect();
-    call.output
-        .show(&json, || print_trace(&producer_rows, &consumer_rows))
+    call.output.show(&json, || {
+        print_trace(&producer_rows, &consumer_rows_by_group)
+    })
 }
 
 /// The cells of one trace record, in the order of the printed columns.
@@ -725,8 +741,10 @@ struct QueueReadRange {
 }
 
 impl QueueReadRange {
-    /// The range between the offsets at `--beginTimestamp` and `--endTimestamp`. Without these
-    /// options, it extends to the queue's minimum and maximum offset.
+    /// Creates the range of offsets to read from `queue` on the broker at `address`.
+    ///
+    /// The range starts at `--beginTimestamp`, or without that option at the queue's minimum
+    /// offset. It ends at `--endTimestamp`, or without that option at the queue's maximum offset.
     async fn new(call: &CommandContext, queue: MessageQueue, address: String) -> Result<Self> {
         let offset_at = |time| {
             call.admin
@@ -831,13 +849,13 @@ async fn print_topic(call: CommandContext) -> Result<()> {
     require_utf8(call.get("charsetName"))?;
     let prints_body = call.parse_bool("printBody").unwrap_or(true);
 
-    // A light queue has no route of its own, so it is read through that of its parent topic.
+    // A light queue has no route of its own, so use the route of its parent topic.
     let route_topic = call.get("lmqParentTopic").unwrap_or(topic);
     let route = call.admin.require_route(route_topic).await?;
 
     // Text is printed batch by batch, whereas JSON and YAML are collected and printed at the end.
     let prints_text = call.output == crate::output::OutputFormat::Table;
-    let mut values = Vec::new();
+    let mut json_messages = Vec::new();
     for (queue, address) in read_queues(&route, topic) {
         let mut range = QueueReadRange::new(&call, queue, address).await?;
         if prints_text {
@@ -855,7 +873,7 @@ async fn print_topic(call: CommandContext) -> Result<()> {
             if prints_text {
                 print_batch(&range, &messages, status, prints_body);
             } else {
-                values.extend(messages.iter().map(as_json));
+                json_messages.extend(messages.iter().map(as_json));
             }
 
             // With these statuses, further pulls would find nothing in this queue.
@@ -872,7 +890,7 @@ async fn print_topic(call: CommandContext) -> Result<()> {
     if prints_text {
         Ok(())
     } else {
-        call.output.print(&values)
+        call.output.print(&json_messages)
     }
 }
 
@@ -897,8 +915,10 @@ fn print_batch(range: &QueueReadRange, messages: &[MessageExt], status: &str, pr
     }
 }
 
-/// `printMsgByQueue`: reads the messages of one queue, optionally limited by time and by tag. As
-/// text, it prints them only with `--print true`, and their counts by tag with `--calculate true`.
+/// `printMsgByQueue`: reads the messages of one queue, optionally limited by time and by tag.
+///
+/// The text output has the messages only with `--print true`, and the number of messages per tag
+/// only with `--calculate true`.
 async fn print_queue(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let broker_name = call.require("brokerName");
@@ -910,6 +930,8 @@ async fn print_queue(call: CommandContext) -> Result<()> {
 
     let mut range = QueueReadRange::new(&call, queue, address).await?;
     let mut messages = Vec::new();
+
+    // Each pull advances `range.start_offset`.
     while range.start_offset < range.end_offset {
         let (mut batch, status) = range.pull(&call, BATCH).await?;
         if status != "FOUND" {
@@ -920,8 +942,8 @@ async fn print_queue(call: CommandContext) -> Result<()> {
     }
 
     let prints_body = call.parse_bool("printBody").unwrap_or(false);
-    let values: Vec<Value> = messages.iter().map(as_json).collect();
-    call.output.show(&values, || {
+    let json_messages: Vec<Value> = messages.iter().map(as_json).collect();
+    call.output.show(&json_messages, || {
         if call.parse_bool("print") == Some(true) {
             for message in &messages {
                 say!("{}", message_line(message, broker_name, prints_body));
@@ -956,10 +978,10 @@ async fn consume(call: CommandContext) -> Result<()> {
     let broker_name = call.get("brokerName");
     let queue_id: Option<i32> = call.number("queueId")?;
     let offset: Option<i64> = call.number("offset")?;
-    let mut remaining: i64 = call.number("MessageNumber")?.unwrap_or(128);
+    let mut remaining_count: i64 = call.number("MessageNumber")?.unwrap_or(128);
 
-    if remaining <= 0 {
-        bail!("--MessageNumber {remaining}: expected 1 or more");
+    if remaining_count <= 0 {
+        bail!("--MessageNumber {remaining_count}: expected 1 or more");
     }
     if queue_id.is_some() && broker_name.is_none() {
         bail!("--queueId names a queue of one broker: give --brokerName, too");
@@ -979,13 +1001,14 @@ async fn consume(call: CommandContext) -> Result<()> {
     }
 
     for (queue, address) in queues {
-        if remaining <= 0 {
+        if remaining_count <= 0 {
             break;
         }
 
         let mut range = QueueReadRange::new(&call, queue, address).await?;
 
-        // `--offset` implies a single queue, so nothing is left to read if it is past the range.
+        // Start at `--offset`. That option is allowed only with a single queue, so if the offset is
+        // past the end of the range, there is no other queue left to read.
         if let Some(offset) = offset {
             if offset > range.end_offset {
                 say!(
@@ -999,18 +1022,18 @@ async fn consume(call: CommandContext) -> Result<()> {
 
         // Shorten the range to the number of messages that may still be printed. `consume_range`
         // includes `end_offset`, hence the `- 1`.
-        if range.end_offset - range.start_offset > remaining {
+        if range.end_offset - range.start_offset > remaining_count {
             match queue_id {
-                Some(_) => say!("The oldler {remaining} message will be provided"),
+                Some(_) => say!("The oldler {remaining_count} message will be provided"),
                 None => say!(
-                    "The older {remaining} message of the {} queue will be provided",
+                    "The older {remaining_count} message of the {} queue will be provided",
                     range.queue.queue_id
                 ),
             }
-            range.end_offset = range.start_offset + remaining - 1;
+            range.end_offset = range.start_offset + remaining_count - 1;
         }
 
-        remaining -= consume_range(&call, range).await?;
+        remaining_count -= consume_range(&call, range).await?;
     }
     Ok(())
 }
@@ -1046,7 +1069,7 @@ async fn consume_range(call: &CommandContext, mut range: QueueReadRange) -> Resu
 
 /// `queryCq`: prints `--count` entries of a ConsumeQueue, beginning at the queue offset `--index`.
 async fn query_consume_queue_entries(call: CommandContext) -> Result<()> {
-    const LINE: &str = "======================================";
+    const SEPARATOR: &str = "======================================";
     let topic = call.require("topic");
     let address = match call.get("broker") {
         Some(address) => address.to_owned(),
@@ -1075,25 +1098,25 @@ async fn query_consume_queue_entries(call: CommandContext) -> Result<()> {
 
     call.output.show(&response, || {
         if let Some(subscription) = &subscription {
-            say!("Subscription data: \n{subscription}\n{LINE}");
+            say!("Subscription data: \n{subscription}\n{SEPARATOR}");
         }
         if let Some(filter) = &response.filter_data {
-            say!("Filter data: \n{filter}\n{LINE}");
+            say!("Filter data: \n{filter}\n{SEPARATOR}");
         }
 
-        say!("Queue data: \nmax: {}, min: {}\n{LINE}", response.max_queue_index, response.min_queue_index);
+        say!("Queue data: \nmax: {}, min: {}\n{SEPARATOR}", response.max_queue_index, response.min_queue_index);
         for (index, entry) in (first_index..).zip(response.queue_data.iter().flatten()) {
-            let text = |value: &Option<String>| value.clone().unwrap_or("null".to_owned());
+            let text_or_null = |value: &Option<String>| value.clone().unwrap_or("null".to_owned());
             say!("idx: {index}");
             say!(
-                "ConsumeQueueData{{physicOffset={}, physicSize={}, tagsCode={}, extendDataJson='{}', bitMap='{}', eval={}, msg='{}'}}\n{LINE}",
+                "ConsumeQueueData{{physicOffset={}, physicSize={}, tagsCode={}, extendDataJson='{}', bitMap='{}', eval={}, msg='{}'}}\n{SEPARATOR}",
                 entry.physic_offset,
                 entry.physic_size,
                 entry.tags_code,
-                text(&entry.extend_data_json),
-                text(&entry.bit_map),
+                text_or_null(&entry.extend_data_json),
+                text_or_null(&entry.bit_map),
                 entry.eval,
-                text(&entry.msg)
+                text_or_null(&entry.msg)
             );
         }
     })

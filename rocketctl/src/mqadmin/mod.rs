@@ -320,29 +320,30 @@ fn usage(command: &CommandSpec) -> String {
     usage
 }
 
-/// Builds the clap parser of a command: its own options, `--output` if it supports JSON, and the
-/// rule that one of `requires_one_of` must be given.
+/// Builds the clap parser of a command. The parser has the command's own options, and `--output` if
+/// the command supports JSON. It also requires at least one of the options in
+/// `command.requires_one_of`.
 fn subcommand(command: &CommandSpec) -> clap::Command {
     let mut parser = clap::Command::new(command.name)
         .about(command.about)
         .override_usage(usage(command));
 
     if command.has_json_output {
-        let mut output = Arg::new("output")
+        let mut output_arg = Arg::new("output")
             .long("output")
             .value_parser(clap::builder::EnumValueParser::<OutputFormat>::new())
             .default_value("table")
             .help("How the result is shown");
-        // Offer `-o` for `--output` only if the command does not use `-o` for one of Apache's
-        // options.
+        // Offer `-o` as the short form of `--output`, unless the command already uses `-o` for
+        // another option, as in Apache's `mqadmin`.
         let is_short_taken = command
             .options
             .iter()
             .any(|option| option.short == Some('o'));
         if !is_short_taken {
-            output = output.short('o');
+            output_arg = output_arg.short('o');
         }
-        parser = parser.arg(output);
+        parser = parser.arg(output_arg);
     }
 
     for option in command.options {
@@ -369,8 +370,8 @@ fn subcommand(command: &CommandSpec) -> clap::Command {
     parser
 }
 
-/// Rewrites the spellings that Apache's tool accepts into those that clap accepts: a command name
-/// in any case, `-bn`, and long options with one dash.
+/// Rewrites the spellings that Apache's `mqadmin` accepts but clap does not: a command name in a
+/// different letter case, `-bn` for `--brokerName`, and long options with only one dash.
 ///
 /// `args` consists of the program's name, the command and its options. If the command is unknown,
 /// `args` is returned unchanged.
@@ -449,14 +450,14 @@ fn unsupported_reason(command_name: &str) -> Option<&'static str> {
 }
 
 /// Connects to the cluster and runs a parsed command.
-pub(crate) fn run(line: ParsedCommand) -> Result<()> {
-    let ParsedCommand { command, matches } = line;
+pub(crate) fn run(parsed: ParsedCommand) -> Result<()> {
+    let ParsedCommand { command, matches } = parsed;
     let global = GlobalArgs::from_arg_matches(&matches)?;
     crate::client::connect_as(global.credential_sources()?);
 
-    // Commands for a single broker need no name server. So if none is known, keep the error until
-    // it is clear whether the command needs one.
-    let name_servers = global.name_servers();
+    // Commands for a single broker need no name server. So a failure to find a name server address
+    // is not returned yet: the error stays in `name_servers_result`.
+    let name_servers_result = global.name_servers();
 
     let output = if command.has_json_output {
         matches.get_one("output").copied().unwrap_or_default()
@@ -467,11 +468,12 @@ pub(crate) fn run(line: ParsedCommand) -> Result<()> {
     let result = crate::client::block_on(async {
         // The client's credentials depend on which cluster it talks to. Identify the cluster by the
         // broker or controller that the options name, or else by the name servers.
-        let server = [BROKER.long, controller::CONTROLLER.long]
+        let named_server = [BROKER.long, controller::CONTROLLER.long]
             .into_iter()
             .find_map(|option| matches.try_get_one::<String>(option).ok().flatten());
-        let name_servers = name_servers.as_deref().unwrap_or_default();
-        let config = crate::client::client(server.map_or(name_servers, |address| address.trim()));
+        let name_servers = name_servers_result.as_deref().unwrap_or_default();
+        let cluster_address = named_server.map_or(name_servers, |address| address.trim());
+        let config = crate::client::client(cluster_address);
         let admin = AdminClient::new(RemotingClient::new(config), name_servers);
         (command.run)(CommandContext {
             matches,
@@ -481,8 +483,8 @@ pub(crate) fn run(line: ParsedCommand) -> Result<()> {
         .await
     });
 
-    // If the command failed for lack of a name server, return the error that was kept above,
-    // because it says how to specify one.
+    // If the command failed for lack of a name server, return the error in `name_servers_result`
+    // instead, because that error tells the user how to specify a name server.
     let lacked_name_server = result.as_ref().is_err_and(|error| {
         matches!(
             error.downcast_ref::<AdminError>(),
@@ -490,7 +492,7 @@ pub(crate) fn run(line: ParsedCommand) -> Result<()> {
         )
     });
     if lacked_name_server {
-        name_servers?;
+        name_servers_result?;
     }
     result
 }

@@ -103,8 +103,8 @@ const SKIPPED: TableLayout = offline_layout!("#rollbackOffset");
 /// brokers performed the reset.
 ///
 /// Older brokers do not reset an offline group, so the admin client commits the offsets itself. If
-/// it did so for all queues, the table has `offline_layout`, which also shows the old offsets.
-/// Otherwise it has the layout [`BROKER_RESET`].
+/// the admin client has reset all queues, the table uses `offline_layout`, which also shows the old
+/// offsets. Otherwise the table uses the layout [`BROKER_RESET`].
 async fn reset(
     call: &CommandContext,
     target: OffsetResetTarget,
@@ -114,12 +114,14 @@ async fn reset(
     let topic = call.require("topic");
     let force = call.parse_bool("force").unwrap_or(true);
 
-    // `--cluster` names another topic whose route is used.
+    // With `--cluster`, the brokers are taken from the route of the topic with that name, instead
+    // of the route of `topic`.
     let route_topic = call.get("cluster").unwrap_or(topic);
     let mut route = call.admin.require_route(route_topic).await?;
 
-    // Keep only the broker given with `--broker`. `skipAccumulatedMessage` does not define that
-    // option, which makes the lookup fail.
+    // Keep only the broker given with `--broker`. The command `skipAccumulatedMessage` also calls
+    // this function, but does not define that option. `try_get_one` then returns an error, and all
+    // brokers are kept.
     if let Ok(Some(selected_address)) = call.matches.try_get_one::<String>("broker") {
         let addresses = route_brokers(&route);
         route
@@ -167,8 +169,8 @@ async fn reset(
     Ok((listing, is_reset_by_broker))
 }
 
-/// `resetOffsetByTime`: resets a group to the offsets at `--timestamp`, in all queues of a topic or
-/// in the one given with `--queue`.
+/// `resetOffsetByTime`: resets a consumer group to the offsets at `--timestamp`. This covers all
+/// queues of a topic, or only the queue given with `--queue`.
 async fn reset_by_time(call: CommandContext) -> Result<()> {
     let group = call.require("group");
     let topic = call.require("topic");
@@ -190,6 +192,7 @@ async fn reset_by_time(call: CommandContext) -> Result<()> {
     };
     let (listing, is_reset_by_broker) = reset(&call, target, &RESET).await?;
 
+    // The wording of Apache's tool depends on whether the brokers or the tool performed the reset.
     let (prefix, group_label) = if is_reset_by_broker {
         ("start reset consumer offset by specified,", "group")
     } else {

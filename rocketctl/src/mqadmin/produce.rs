@@ -96,8 +96,9 @@ impl RoundRobinProducer {
         Ok((queue, id, result))
     }
 
-    /// Sends a stored message again, with the same properties, to the next queue of its topic.
-    /// Returns that queue, the message's unique id and the broker's response.
+    /// Sends a copy of a stored message, with the same properties. The queues of the message's
+    /// topic are used in turn. Returns the chosen queue, the message's unique id and the broker's
+    /// response.
     pub(super) async fn resend(
         &mut self,
         message: &MessageExt,
@@ -121,7 +122,8 @@ impl RoundRobinProducer {
         .await?;
         self.sent_count += 1;
 
-        // The copy keeps the unique id. A message without one is identified by its offset id.
+        // The copy has the same unique id as the original. If the original has none, return its
+        // `msg_id`, which is derived from its log offset.
         let id = message
             .properties
             .get("UNIQ_KEY")
@@ -129,8 +131,8 @@ impl RoundRobinProducer {
         Ok((queue.clone(), id.clone(), result))
     }
 
-    /// Sends a message to the given queue, with those `optional_properties` that have a value.
-    /// Returns the unique id of the new message and the broker's response.
+    /// Sends a new message to the given queue. Entries of `optional_properties` without a value are
+    /// left out. Returns the unique id of the message and the broker's response.
     async fn send_to(
         &mut self,
         queue: &MessageQueue,
@@ -177,34 +179,34 @@ const SENT: TableLayout = TableLayout {
 /// `sendMessage`: sends one message and prints the result.
 async fn send(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
-    let broker = call.get("broker");
+    let broker_name = call.get("broker");
     let queue_id: Option<i32> = call.number("qid")?;
-    if queue_id.is_some() && broker.is_none() {
+    if queue_id.is_some() && broker_name.is_none() {
         bail!("--qid requires --broker");
     }
     if call.parse_bool("msgTraceEnable") == Some(true) {
         bail!("this tool does not write message traces: omit --msgTraceEnable");
     }
 
-    let (queue, address) = choose_queue(&call, topic, broker, queue_id).await?;
+    let (queue, address) = choose_queue(&call, topic, broker_name, queue_id).await?;
     let properties = [
         (property::KEYS, call.get("key")),
         (property::TAGS, call.get("tags")),
     ];
     let mut producer = RoundRobinProducer::new(call.admin.clone(), "rocketctl_producer");
     let body = call.require("body").as_bytes();
-    let (id, result) = producer
+    let (unique_id, result) = producer
         .send_to(&queue, &address, &properties, body)
         .await?;
 
-    let mut listing = ResultTable::new(&SENT);
-    listing.row([
+    let mut table = ResultTable::new(&SENT);
+    table.row([
         json!(queue.broker_name),
         json!(result.header.queue_id),
         json!(result.status),
-        json!(id),
+        json!(unique_id),
     ]);
-    call.show(&listing)
+    call.show(&table)
 }
 
 /// The queue to which `sendMessage` sends, and the address of its broker.
@@ -262,8 +264,9 @@ async fn measure_broker(call: CommandContext) -> Result<()> {
 async fn measure_round_trips(call: CommandContext) -> Result<()> {
     const COLUMNS: &str = "%-32s  %-4s  %-20s    %s";
     let topic = call.require("topic");
-    let amount = call.number("amount")?.unwrap_or(100_u32);
-    let body = filled(call.number("size")?.unwrap_or(128));
+    let message_count = call.number("amount")?.unwrap_or(100_u32);
+    let body_size = call.number("size")?.unwrap_or(128);
+    let body = filled(body_size);
     let queues = writable_queues(&call.admin, topic).await?;
     let mut producer = RoundRobinProducer::new(call.admin.clone(), "rocketctl_checkMsgSendRT");
 
@@ -271,9 +274,10 @@ async fn measure_round_trips(call: CommandContext) -> Result<()> {
     say!("{}", java::format(COLUMNS, &titles));
 
     let mut total_ms = 0.0;
-    for (index, (queue, address)) in (0..amount).zip(queues.iter().cycle()) {
+    for (index, (queue, address)) in (0..message_count).zip(queues.iter().cycle()) {
         let started_at = Instant::now();
-        let result = producer.send_to(queue, address, &[], &body).await;
+        let no_properties = &[];
+        let result = producer.send_to(queue, address, no_properties, &body).await;
         let elapsed = started_at.elapsed();
         // The first message is left out of the average, because it also opens the connection.
         if index > 0 {
@@ -292,9 +296,7 @@ async fn measure_round_trips(call: CommandContext) -> Result<()> {
         }
     }
 
-    say!(
-        "Avg RT: {:.2}",
-        total_ms / f64::from(amount.saturating_sub(1).max(1))
-    );
+    let averaged_count = message_count.saturating_sub(1).max(1);
+    say!("Avg RT: {:.2}", total_ms / f64::from(averaged_count));
     Ok(())
 }

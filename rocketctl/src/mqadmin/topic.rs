@@ -143,7 +143,7 @@ async fn update(call: CommandContext) -> Result<()> {
             0
         }
     };
-    let topic = TopicConfig {
+    let topic_config = TopicConfig {
         topic_name: call.require("topic").to_owned(),
         read_queue_nums: call.number("readQueueNums")?.unwrap_or(8),
         write_queue_nums: call.number("writeQueueNums")?.unwrap_or(8),
@@ -154,35 +154,36 @@ async fn update(call: CommandContext) -> Result<()> {
     };
 
     let attributes = call.get("attributes");
-    let broker = call.get("brokerAddr");
+    let single_broker_address = call.get("brokerAddr");
 
-    // For an ordered topic, `apply_topic` also writes the queue count of each broker to the name
-    // servers, and returns these `orderConf` entries. A change of one broker keeps the entries of
-    // the others, whereas a change of the cluster replaces all entries.
-    let (order_conf_mode, scope) = match broker {
+    // For an ordered topic, `apply_topic` also writes `orderConf` to the name servers and returns
+    // it. `orderConf` has one entry per broker, with that broker's queue count. Updating one broker
+    // keeps the entries of the other brokers, whereas updating the cluster replaces all entries.
+    let (order_conf_mode, scope) = match single_broker_address {
         Some(_) => (OrderConfUpdateMode::Merge, "broker"),
         None => (OrderConfUpdateMode::Replace, "cluster"),
     };
     let order_conf = call
         .admin
-        .apply_topic(&masters, &topic, attributes, order_conf_mode)
+        .apply_topic(&masters, &topic_config, attributes, order_conf_mode)
         .await
         .into_result()?;
 
-    // Follow the order of Apache's tool: the "create topic" lines come before the `orderConf` line
-    // for a cluster, but after it for a single broker.
+    // Print in the same order as Apache's `mqadmin`: the "create topic" lines come before the
+    // `orderConf` line for a cluster, but after it for a single broker.
     let print_created = |address: &str| say!("create topic to {address} success.");
-    if broker.is_none() {
+    if single_broker_address.is_none() {
         masters.iter().for_each(|address| print_created(address));
     }
     if let Some(entries) = order_conf {
         say!("set {scope} orderConf. isOrder=true, orderConf=[{entries}]");
     }
-    if let Some(address) = broker {
+    if let Some(address) = single_broker_address {
         print_created(address);
     }
 
-    // Print the attribute changes as a Java map, in which a removal such as `-c` appears as `-c=`.
+    // Print the attribute changes in the format of a Java map. A change without a value, such as
+    // the removal `-key`, is printed as `-key=`.
     let changes: Vec<String> = attributes
         .iter()
         .flat_map(|changes| changes.split(','))
@@ -194,7 +195,7 @@ async fn update(call: CommandContext) -> Result<()> {
             }
         })
         .collect();
-    say!("{}", java::topic(&topic, &changes.join(", ")));
+    say!("{}", java::topic(&topic_config, &changes.join(", ")));
     Ok(())
 }
 
@@ -239,7 +240,7 @@ async fn update_perm(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let perm: i32 = call.require_number("perm")?;
     let route = call.admin.require_route(topic).await?;
-    let single_broker = call.get("brokerAddr");
+    let is_single_broker = call.get("brokerAddr").is_some();
 
     for address in call.masters("brokerAddr", "clusterName").await? {
         let queue_data = route
@@ -250,31 +251,32 @@ async fn update_perm(call: CommandContext) -> Result<()> {
         let Some(queue_data) = queue_data else {
             // With `--clusterName`, skip the masters that do not have the topic. With
             // `--brokerAddr`, the named broker must have it.
-            if single_broker.is_none() {
+            if !is_single_broker {
                 continue;
             }
             bail!("{address} is no master with the topic {topic}");
         };
 
-        if single_broker.is_some() && queue_data.perm == perm {
+        if is_single_broker && queue_data.perm == perm {
             say!("new perm equals to the old one!");
             return Ok(());
         }
 
-        // The request replaces the topic's settings, so repeat those that the route contains.
+        // `create_topic` replaces all settings of the topic, so copy the current settings from the
+        // route.
         let config = TopicConfig {
             topic_sys_flag: queue_data.topic_sys_flag,
-            read_queue_nums: queue_data.read_queue_nums,
             write_queue_nums: queue_data.write_queue_nums,
-            ..TopicConfig::new(topic, 0, perm)
+            ..TopicConfig::new(topic, queue_data.read_queue_nums, perm)
         };
         call.admin.create_topic(&address, &config).await?;
         say!(
             "update topic perm from {} to {perm} in {address} success.",
             queue_data.perm
         );
-        if single_broker.is_some() {
-            say!("{}.", java::topic(&config, ""));
+        if is_single_broker {
+            let no_attributes = "";
+            say!("{}.", java::topic(&config, no_attributes));
         }
     }
     Ok(())
@@ -315,24 +317,27 @@ async fn show_route(call: CommandContext) -> Result<()> {
     let mut brokers: Vec<_> = route.broker_datas.iter().collect();
     brokers.sort_by_key(|broker| &broker.broker_name);
     for broker in brokers {
-        let Some(queues) = queues_on(&route, &broker.broker_name) else {
+        let Some(queue_data) = queues_on(&route, &broker.broker_name) else {
             continue;
         };
-        read_total += queues.read_queue_nums;
-        write_total += queues.write_queue_nums;
+        read_total += queue_data.read_queue_nums;
+        write_total += queue_data.write_queue_nums;
         listing.row([
             json!(broker.cluster),
             json!(broker.broker_name),
             json!(java::map(&broker.broker_addrs)),
-            json!(queues.read_queue_nums),
-            json!(queues.write_queue_nums),
-            json!(queues.perm),
+            json!(queue_data.read_queue_nums),
+            json!(queue_data.write_queue_nums),
+            json!(queue_data.perm),
         ]);
     }
 
     call.output.show(&listing.json(), || {
+        const TABLE_WIDTH: usize = 158;
+
         crate::output::print(&listing.text());
-        say!("{}", "-".repeat(158));
+        say!("{}", "-".repeat(TABLE_WIDTH));
+
         let broker_names: BTreeSet<&str> = route
             .queue_datas
             .iter()
@@ -366,14 +371,15 @@ const STATUS: TableLayout = TableLayout {
 async fn show_status(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
 
-    // `--cluster` names another topic whose route is used.
+    // Despite its name, `--cluster` takes a topic. If the option is given, the brokers are taken
+    // from the route of that topic.
     let route = call
         .admin
         .require_route(call.get("cluster").unwrap_or(topic))
         .await?;
 
     let mut listing = ResultTable::new(&STATUS);
-    let mut tps = 0.0;
+    let mut put_tps = 0.0;
     let mut broker_names: Vec<&str> = route
         .broker_datas
         .iter()
@@ -385,18 +391,18 @@ async fn show_status(call: CommandContext) -> Result<()> {
         .filter_map(|name| select_broker_addr(&route, name))
     {
         let stats = call.admin.topic_stats(&address, topic).await?;
-        tps += stats.topic_put_tps.unwrap_or_default();
+        put_tps += stats.topic_put_tps.unwrap_or_default();
 
-        for (queue, offset) in stats.offset_table.iter() {
-            let last_update = match offset.last_update_timestamp {
+        for (queue, queue_stats) in stats.offset_table.iter() {
+            let last_update = match queue_stats.last_update_timestamp {
                 0 => String::new(),
                 ms => java::time(ms),
             };
             listing.row([
                 json!(queue.broker_name),
                 json!(queue.queue_id),
-                json!(offset.min_offset),
-                json!(offset.max_offset),
+                json!(queue_stats.min_offset),
+                json!(queue_stats.max_offset),
                 json!(last_update),
             ]);
         }
@@ -404,7 +410,7 @@ async fn show_status(call: CommandContext) -> Result<()> {
 
     call.output.show(&listing.json(), || {
         crate::output::print(&listing.text());
-        say!("\nTopic Put TPS: {tps:?}");
+        say!("\nTopic Put TPS: {put_tps:?}");
     })
 }
 

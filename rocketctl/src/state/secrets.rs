@@ -148,17 +148,19 @@ impl LocalSecretStore<'_> {
     fn import_certificate(
         &mut self,
         cluster: &ValidatedClusterSpec,
-        name: &str,
+        secret_name: &str,
         now: i64,
     ) -> Result<()> {
-        let data = self.read(name)?.with_context(|| {
-            format!("spec.security.tls names the Secret {name}: it must be in the same file")
+        let data = self.read(secret_name)?.with_context(|| {
+            format!("spec.security.tls names the Secret {secret_name}: it must be in the same file")
         })?;
-        security::check_certificate(&data).map_err(|why| unusable(name, &why))?;
+        security::check_certificate(&data).map_err(|why| unusable(secret_name, &why))?;
 
-        // Verify the certificate against its CA only in the last step of a TLS change, in which the
-        // servers verify their peers and trust a single CA. Earlier steps still use the old Secret,
-        // which may have expired. A dry run checks the last step before the change begins.
+        // A change of certificates takes several steps. In the last step, the servers verify their
+        // peers and trust a single CA. Verify the certificate against its CA only in that step,
+        // because earlier steps still use the old Secret, which may have expired. A bad new
+        // certificate is still caught early: the last step is tried as a dry run before the change
+        // begins.
         let is_last_step = cluster
             .security
             .tls
@@ -170,10 +172,11 @@ impl LocalSecretStore<'_> {
                 key: data[security::PRIVATE_KEY].clone(),
                 ca_certificate: data.get(security::CA_CERTIFICATE).cloned(),
             };
-            remoting::tls::verify_mutual(&pem, now).map_err(|error| unusable(name, &error))?;
+            remoting::tls::verify_mutual(&pem, now)
+                .map_err(|error| unusable(secret_name, &error))?;
         }
 
-        self.keep(name, data).map(drop)
+        self.keep(secret_name, data).map(drop)
     }
 
     /// Issues the servers' certificate from the cluster's own CA, if it is missing or due for
@@ -200,22 +203,23 @@ impl LocalSecretStore<'_> {
         }
     }
 
-    /// Creates and validates the Secrets of the administrator, of the brokers, and of `users`,
-    /// which maps Secret names to user names.
+    /// Creates the missing user Secrets, and validates all of them: those of the administrator, of
+    /// the brokers, and of `users`. `users` maps Secret names to user names.
     fn ensure_users(
         &mut self,
         cluster: &ValidatedClusterSpec,
         users: &BTreeMap<String, String>,
     ) -> Result<()> {
-        let check = |name: &str, data: &SecretData| {
+        let validate_secret = |name: &str, data: &SecretData| {
             security::check_user(data).map_err(|why| unusable(name, &why))
         };
 
         let admin_secret = names::admin_secret(&cluster.name);
         let admin = self.ensure_user(&admin_secret, security::ADMIN)?;
-        check(&admin_secret, &admin)?;
+        validate_secret(&admin_secret, &admin)?;
 
-        // During a password rotation the brokers have two users, one for each generation.
+        // The brokers authenticate to each other as an internal user. During a password rotation
+        // there are two such users, one for each generation of the password.
         let rotation = cluster.security.password_rotation;
         for generation in [Some(rotation.signs_with), rotation.also_accepts]
             .into_iter()
@@ -223,7 +227,10 @@ impl LocalSecretStore<'_> {
         {
             let name = names::internal_secret(&cluster.name, generation);
             let broker_user = self.ensure_user(&name, &names::internal_username(generation))?;
-            check(&name, &broker_user)?;
+            validate_secret(&name, &broker_user)?;
+
+            // The brokers' Secret also holds configuration values with credentials, such as the
+            // administrator's.
             self.keep(&name, security::broker_secret_data(&broker_user, &admin))?;
         }
 
@@ -396,10 +403,10 @@ impl LocalCredentialPaths {
         Some(self.tls.as_ref()?.join(security::CA_CERTIFICATE))
     }
 
-    /// Adds the cluster's credentials and TLS context to `config`. Each is added only if `config`
-    /// has none yet.
+    /// Fills in what `config` lacks to connect to this cluster: the credentials and the TLS
+    /// context. Values that `config` already has are kept.
     pub(crate) fn complete(&self, config: &mut ClientConfig) -> Result<()> {
-        let read = |directory: &Path, key: &str| {
+        let read_file = |directory: &Path, key: &str| {
             let path = directory.join(key);
             std::fs::read_to_string(&path)
                 .with_context(|| format!("cannot read {}", path.display()))
@@ -408,8 +415,8 @@ impl LocalCredentialPaths {
         if let (None, Some(directory)) = (&config.credentials, &self.internal_user_dir) {
             config.credentials = Some(
                 Credentials {
-                    access_key: read(directory, security::USERNAME)?,
-                    secret_key: read(directory, security::PASSWORD)?,
+                    access_key: read_file(directory, security::USERNAME)?,
+                    secret_key: read_file(directory, security::PASSWORD)?,
                     security_token: None,
                 }
                 .into(),
@@ -417,17 +424,17 @@ impl LocalCredentialPaths {
         }
 
         if let (None, Some(directory)) = (&config.tls, &self.tls) {
-            // To verify the servers, trust the current CA and, during a change of CA, the second
-            // one. Without trusted CAs, the servers are not verified.
+            // If the servers are to be verified, trust the current CA. During a change of CA, also
+            // trust the extra CA. `None` turns the verification off.
             let trusted_cas = self.verifies_servers.then(|| {
                 std::iter::once(directory)
                     .chain(&self.extra_ca)
-                    .map(|directory| Ok(read(directory, security::CA_CERTIFICATE)? + "\n"))
+                    .map(|directory| Ok(read_file(directory, security::CA_CERTIFICATE)? + "\n"))
                     .collect::<Result<String>>()
             });
             config.tls = Some(TlsContext::from_pem(&ClientTlsPemBundle {
-                certificate: read(directory, security::CERTIFICATE)?,
-                key: read(directory, security::PRIVATE_KEY)?,
+                certificate: read_file(directory, security::CERTIFICATE)?,
+                key: read_file(directory, security::PRIVATE_KEY)?,
                 ca_certificate: trusted_cas.transpose()?,
             })?);
         }

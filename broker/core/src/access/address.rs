@@ -126,14 +126,16 @@ fn parse_parts<const N: usize>(
         return None;
     }
 
-    // Start with the full range, which remains for a `*` and for the parts that are omitted.
+    // Every part starts with the full range. A part that is `*` or is omitted keeps that range.
     let mut ranges = [(0, max_value); N];
     for (range, part) in ranges.iter_mut().zip(parts) {
-        *range = match part.split_once('-') {
-            _ if part == "*" => continue,
-            Some((low, high)) => (parse_number(low)?, parse_number(high)?),
-            None => (parse_number(part)?, parse_number(part)?),
-        };
+        if part == "*" {
+            continue;
+        }
+
+        // A single number is a range that starts and ends with that number.
+        let (low, high) = part.split_once('-').unwrap_or((part, part));
+        *range = (parse_number(low)?, parse_number(high)?);
         if range.0 > range.1 {
             return None;
         }

@@ -241,6 +241,7 @@ impl PlainAclAccount {
     /// Validates and parses an account that is defined in `file`.
     fn read(config: &PlainAccessConfig, file: &Path) -> Result<Self, PlainAclErrorKind> {
         let access_key = &config.access_key;
+        // Both keys must be longer than `TOO_SHORT` bytes, as in upstream.
         if access_key.len() <= TOO_SHORT {
             return Err(PlainAclErrorKind::ShortAccessKey(access_key.clone()));
         }
@@ -317,7 +318,8 @@ impl PlainAclAccountTable {
     /// address is always allowed. Any other request needs an account's signature and permissions.
     ///
     /// `is_signed` verifies the request's signature, and `required_permissions` computes the
-    /// permissions that it needs. Each is called only if the decision depends on it.
+    /// permissions that the request needs. Each closure is called only if the decision depends on
+    /// its result.
     pub fn authorize<'a>(
         &self,
         from: IpAddr,
@@ -333,8 +335,8 @@ impl PlainAclAccountTable {
             return Ok(());
         }
 
-        // Authenticate the account. Its own whitelist waives both the signature and the permission
-        // checks.
+        // Authenticate the account. A request from an address in the account's own whitelist needs
+        // neither a signature nor permissions.
         let user = access_key
             .filter(|key| !key.is_empty())
             .ok_or(AclAccessDenied::Unsigned)?;
@@ -355,8 +357,8 @@ impl PlainAclAccountTable {
         let required = required_permissions();
         let resources = &required.resources;
 
-        // Accounts have no super users and no cluster permissions, so a request that needs either
-        // is reserved for administrators.
+        // A request may need a super user or a permission on the cluster. Plain ACL accounts have
+        // neither concept, so such a request is reserved for administrators.
         let needs_admin = required.needs_admin
             || required.needs_super_user
             || resources.iter().any(|r| r.kind == AclResourceType::Cluster);
@@ -385,9 +387,9 @@ impl PlainAclAccountTable {
         self.by_access_key.is_empty() && self.global_whitelists.is_empty()
     }
 
-    /// Parses `text`, the content of the file at `path`, and adds its whitelists, its accounts and
-    /// its version.
-    fn add(&mut self, path: &Path, text: &str) -> Result<(), PlainAclError> {
+    /// Parses `text`, the content of the accounts file at `path`, and adds the file's whitelists,
+    /// accounts and version to this table.
+    fn add_file(&mut self, path: &Path, text: &str) -> Result<(), PlainAclError> {
         let file: PlainAclFile<Spanned<PlainAccessConfig>> = parse(path, text)?;
         let error_at = |line, reason| PlainAclError {
             path: path.to_owned(),
@@ -402,21 +404,21 @@ impl PlainAclAccountTable {
         }
 
         for config in file.accounts.into_iter().flatten() {
-            let line = Some(config.referenced.line());
+            let line = Some(config.referenced.line()); // Where the account is defined in the file.
             let account = PlainAclAccount::read(&config.value, path)
                 .map_err(|reason| error_at(line, reason))?;
-            let key = config.value.access_key.into_boxed_str();
+            let access_key = config.value.access_key.into_boxed_str();
 
             // The first account with a given access key takes effect, as in upstream.
-            if let Some(existing) = self.by_access_key.get(&key) {
+            if let Some(existing) = self.by_access_key.get(&access_key) {
                 tracing::warn!(
-                    "{}:{}: the accessKey {key} is in {} already; this account has no effect",
+                    "{}:{}: the accessKey {access_key} is in {} already; this account has no effect",
                     path.display(),
                     config.referenced.line(),
                     existing.source_file.display()
                 );
             } else {
-                self.by_access_key.insert(key, account);
+                self.by_access_key.insert(access_key, account);
             }
         }
 
@@ -495,8 +497,9 @@ fn collect_yaml_files(
     paths.sort();
 
     for path in paths {
-        // Skip hidden entries. Kubernetes keeps the files of a mounted Secret in hidden directories
-        // and links to them, so each file would otherwise be read twice.
+        // Skip the file of upstream's tools, and skip hidden entries. Kubernetes keeps the files of
+        // a mounted Secret in hidden directories and adds visible links to those files, so each
+        // file would otherwise be read twice.
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let is_ignored = name.starts_with('.') || name == TOOLS_ACL_FILE;
         let is_yaml = name.ends_with(".yml") || name.ends_with(".yaml");
@@ -585,38 +588,43 @@ impl PlainAclManager {
         self.reload_if_changed(&mut self.loaded_files.lock())
     }
 
-    /// Reloads the accounts if the files no longer match the fingerprints in `loaded_files`, and
-    /// returns whether it reloaded them. If the reload fails, the previous accounts stay in effect.
+    /// Reloads the accounts if the accounts files have changed, and returns whether it did so. If
+    /// the reload fails, the previous accounts stay in effect.
+    ///
+    /// `loaded_files` has the fingerprints of the files at the last attempt, and is updated.
     fn reload_if_changed(
         &self,
         loaded_files: &mut Vec<(PathBuf, FileFingerprint)>,
     ) -> Result<bool, PlainAclError> {
-        // Represent a failed listing as an empty list; a successful one always includes the main
-        // file. A repeated failure then counts as "unchanged" and is reported only once.
+        // If the files cannot be listed, use an empty list. A successful listing is never empty,
+        // because it includes the main file. So the first failure counts as a change and is
+        // reported, and a repeated failure counts as "unchanged".
         let listing = fingerprint_files(&self.directory);
         let current_files = listing.as_ref().cloned().unwrap_or_default();
         if *loaded_files == current_files {
             return Ok(false);
         }
 
-        let loaded = listing.and_then(|files| load(&files));
+        let load_result = listing.and_then(|files| load(&files));
 
         // Remember the fingerprints even if the load failed, so that an invalid file is reported
-        // only once. After a shortage of file descriptors, forget them instead, so that the next
-        // call retries.
-        let is_shortage = loaded.as_ref().is_err_and(|error| match &error.reason {
-            PlainAclErrorKind::Read(cause) => descriptors::is_shortage(cause),
-            _ => false,
-        });
-        *loaded_files = if is_shortage {
+        // only once. But if the load failed for lack of file descriptors, forget the fingerprints,
+        // so that the next call retries.
+        let lacks_descriptors = load_result
+            .as_ref()
+            .is_err_and(|error| match &error.reason {
+                PlainAclErrorKind::Read(cause) => descriptors::is_shortage(cause),
+                _ => false,
+            });
+        *loaded_files = if lacks_descriptors {
             Vec::new()
         } else {
             current_files
         };
 
         self.has_reload_failed
-            .store(loaded.is_err(), Ordering::Relaxed);
-        self.accounts.store(Arc::new(loaded?));
+            .store(load_result.is_err(), Ordering::Relaxed);
+        self.accounts.store(Arc::new(load_result?));
         Ok(true)
     }
 
@@ -653,7 +661,7 @@ impl PlainAclManager {
 
         // Validate the new text before it replaces the old one.
         PlainAclAccountTable::default()
-            .add(&path, &new_text)
+            .add_file(&path, &new_text)
             .map_err(|error| PlainAclEditError::InvalidEdit(error.reason))?;
 
         config_file::write(&path, &new_text)?;
@@ -698,18 +706,24 @@ fn apply_edit(
 
     let accounts = file.accounts.get_or_insert_default();
     match edit {
-        PlainAclEdit::Account(new) => {
-            match accounts.iter_mut().find(|a| a.access_key == new.access_key) {
-                Some(old) => merge(old, new),
-                None => accounts.push(new),
+        PlainAclEdit::Account(new_account) => {
+            match accounts
+                .iter_mut()
+                .find(|a| a.access_key == new_account.access_key)
+            {
+                Some(old_account) => merge(old_account, new_account),
+                None => accounts.push(new_account),
             }
         }
-        PlainAclEdit::Delete(key) => accounts.retain(|account| account.access_key != key),
-        PlainAclEdit::GlobalWhitelist(addresses, _) => {
+        PlainAclEdit::Delete(access_key) => {
+            accounts.retain(|account| account.access_key != access_key)
+        }
+        PlainAclEdit::GlobalWhitelist(addresses, _target_file) => {
             file.global_white_remote_addresses = Some(addresses)
         }
     }
 
+    // The file format has a list of versions, but only the first entry counts.
     let old_version = file
         .data_version
         .and_then(|versions| versions.first().copied());
@@ -752,7 +766,7 @@ fn load(files: &[(PathBuf, FileFingerprint)]) -> Result<PlainAclAccountTable, Pl
     };
     for (path, _) in files {
         if let Some(text) = read_file(path)? {
-            accounts.add(path, &text)?;
+            accounts.add_file(path, &text)?;
         }
     }
     Ok(accounts)
@@ -821,7 +835,9 @@ mod tests {
     #[test]
     fn access_decisions_match_upstream() {
         let mut accounts = PlainAclAccountTable::default();
-        accounts.add(Path::new("plain_acl.yml"), ORIGINAL).unwrap();
+        accounts
+            .add_file(Path::new("plain_acl.yml"), ORIGINAL)
+            .unwrap();
         for (from, user, signed, wanted, expected) in [
             ("10.10.103.7", "", false, "pub:topicA", "yes"),
             ("10.0.0.1", "", true, "", "is not signed"),
@@ -904,7 +920,9 @@ mod tests {
     #[test]
     fn a_refusal_is_one_short_line() {
         let mut accounts = PlainAclAccountTable::default();
-        accounts.add(Path::new("plain_acl.yml"), ORIGINAL).unwrap();
+        accounts
+            .add_file(Path::new("plain_acl.yml"), ORIGINAL)
+            .unwrap();
         let long = "ä\n".repeat(10_000);
         for (user, wanted) in [(&*long, String::new()), ("RocketMQ", format!("pub:{long}"))] {
             let refusal = ask(&accounts, "10.0.0.1", user, true, &wanted);
@@ -916,7 +934,7 @@ mod tests {
     fn an_administrator_with_permissions_has_only_these_for_messages() {
         let text = "accounts:\n- {accessKey: limited, secretKey: '1234567', admin: true, topicPerms: [a=PUB]}\n";
         let mut accounts = PlainAclAccountTable::default();
-        accounts.add(Path::new("a.yml"), text).unwrap();
+        accounts.add_file(Path::new("a.yml"), text).unwrap();
         assert_eq!(
             ask(&accounts, "::1", "limited!", true, "pub:a get:b"),
             "yes"
@@ -961,7 +979,7 @@ mod tests {
             ),
         ] {
             let error = PlainAclAccountTable::default()
-                .add(Path::new("a.yml"), text)
+                .add_file(Path::new("a.yml"), text)
                 .unwrap_err();
             let error = error.to_string();
             assert!(error.starts_with(expected), "{error}");

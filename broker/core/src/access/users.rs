@@ -184,36 +184,38 @@ impl AclUser {
     /// Returns a copy of the user with the password, quota, type and status from `info`. Fields
     /// that are missing or blank in `info` keep their values.
     pub fn updated(&self, info: &UserInfo) -> Result<Self, AclUserValidationError> {
-        let mut new = self.clone();
+        let mut updated_user = self.clone();
         let non_blank = |text: &Option<String>| text.clone().filter(|text| !text.trim().is_empty());
 
         if let Some(password) = non_blank(&info.password) {
-            new.password = password;
+            updated_user.password = password;
         }
-        new.quota = info.quota.unwrap_or(new.quota);
+        updated_user.quota = info.quota.unwrap_or(updated_user.quota);
 
         if let Some(text) = non_blank(&info.user_type) {
             let types = [
                 ("Super", AclUserType::Super),
                 ("Normal", AclUserType::Normal),
             ];
-            (_, new.user_type) =
+            let (_name, user_type) =
                 find_by_name(&text, &types).ok_or(AclUserValidationError::InvalidUserType(text))?;
+            updated_user.user_type = user_type;
         }
 
         if let Some(text) = non_blank(&info.user_status) {
-            let states = [
+            let statuses = [
                 ("enable", AclUserStatus::Enable),
                 ("disable", AclUserStatus::Disable),
             ];
-            (_, new.user_status) = find_by_name(&text, &states)
+            let (_name, user_status) = find_by_name(&text, &statuses)
                 .ok_or(AclUserValidationError::InvalidUserStatus(text))?;
+            updated_user.user_status = user_status;
         }
 
-        if new.username.len().max(new.password.len()) > MAX_TEXT_BYTES {
+        if updated_user.username.len().max(updated_user.password.len()) > MAX_TEXT_BYTES {
             Err(AclUserValidationError::CredentialsTooLong)
         } else {
-            Ok(new)
+            Ok(updated_user)
         }
     }
 
@@ -323,9 +325,11 @@ impl AclUser {
 
     /// Converts a `plain_acl.yml` account to a user (upstream `AuthMigrator`).
     ///
-    /// An administrator becomes a super user. The listed permissions become the custom policy, and
-    /// the default permissions the default policy. The account's address whitelist is dropped.
+    /// An account with `admin: true` becomes a super user. The account's permissions for individual
+    /// topics and groups become the user's custom policy. Its default permissions become the user's
+    /// default policy. Its address whitelist is dropped.
     pub fn migrated(account: &PlainAccessConfig) -> Result<Self, AclUserValidationError> {
+        // Start with a super user, and demote it unless the account is an administrator.
         let password = account.secret_key.as_deref().unwrap_or_default();
         let mut user = Self::administrator(&account.access_key, password);
         if account.admin != Some(true) {
@@ -354,7 +358,7 @@ impl AclUser {
             })
             .collect();
 
-        // `granted` rejects an empty list, but an account may have no permissions.
+        // An account may have no permissions, but `granted` rejects an empty list of policies.
         if policies.is_empty() {
             Ok(user)
         } else {
@@ -517,8 +521,8 @@ struct AclPolicyRule {
     is_allow_rule: bool,
 }
 
-/// Validates a policy entry. Returns the entry normalized to upstream's letter case, and the rule
-/// parsed from it.
+/// Validates a policy entry. Returns a normalized copy of the entry, whose names are spelled as
+/// upstream spells them, and the access rule that the entry describes.
 fn parse_entry(
     entry: &PolicyEntryInfo,
 ) -> Result<(PolicyEntryInfo, AclPolicyRule), AclUserValidationError> {
@@ -538,11 +542,11 @@ fn parse_entry(
         ));
     }
 
-    let (decision, is_allow) =
+    let (decision_name, is_allow) =
         find_by_name(&entry.decision, &[("Allow", true), ("Deny", false)])
             .ok_or_else(|| AclUserValidationError::InvalidDecision(entry.decision.clone()))?;
 
-    // A source is a single address, or a network such as `10.0.0.0/8`.
+    // Each item of `source_ips` is a single address, or a network such as `10.0.0.0/8`.
     let parse_source = |text: &String| {
         let text = text.trim();
         text.parse::<IpAddr>()
@@ -558,7 +562,7 @@ fn parse_entry(
 
     let normalized = PolicyEntryInfo {
         actions: action_names,
-        decision: decision.to_owned(),
+        decision: decision_name.to_owned(),
         resource: resource.text(),
         source_ips: entry.source_ips.clone(),
     };
@@ -586,37 +590,40 @@ pub struct CompiledAclUser {
 }
 
 impl CompiledAclUser {
-    /// Compiles a row of the user table. Quota usage carries over from `previous`, the previous
-    /// version of the same user.
+    /// Compiles a stored user's policies into rules for access checks. `previous` is the previous
+    /// version of the same user, whose quota usage carries over.
     ///
     /// If any policy entry is invalid, the user gets no permissions at all.
     pub fn new(user: AclUser, previous: Option<&Self>) -> Self {
         let previous_limiter = previous.and_then(|previous| previous.quota.as_ref());
 
-        let compile_rules = |kind: &str| {
+        let compile_rules = |policy_type: &str| {
             let mut rules = user
                 .policies
                 .iter()
-                .filter(|policy| policy.policy_type.as_deref() == Some(kind))
+                .filter(|policy| policy.policy_type.as_deref() == Some(policy_type))
                 .flat_map(|policy| &policy.entries)
                 .map(|entry| parse_entry(entry).map(|(_, rule)| rule))
                 .collect::<Result<Vec<_>, _>>()?;
 
-            // The first matching rule decides, so put the most specific resources first, and for
-            // equal ranks deny (`false`) before allow.
+            // The first matching rule decides, so put the rules with the most specific resources
+            // first. Among equally specific rules, deny rules come before allow rules.
             rules.sort_by_key(|rule| (rule.resource.rank(), rule.is_allow_rule));
             Ok::<_, AclUserValidationError>(rules)
         };
-        let compiled =
-            compile_rules(CUSTOM).and_then(|custom| Ok((custom, compile_rules(DEFAULT)?)));
-        let (custom_rules, default_rules) = compiled.unwrap_or_else(|reason| {
+        let compile_both = || {
+            let custom_rules = compile_rules(CUSTOM)?;
+            let default_rules = compile_rules(DEFAULT)?;
+            Ok::<_, AclUserValidationError>((custom_rules, default_rules))
+        };
+        let (custom_rules, default_rules) = compile_both().unwrap_or_else(|reason| {
             // Drop all rules. The invalid entry may be a deny rule, so skipping only that entry
             // could grant access that it forbids.
             tracing::error!(
                 user = user.username,
                 "the user has no permission, because one cannot be read: {reason}"
             );
-            Default::default()
+            (Vec::new(), Vec::new())
         });
 
         Self {

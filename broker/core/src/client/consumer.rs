@@ -193,7 +193,7 @@ impl ConsumerManager {
             let mut state = group.state.write();
             let old_member_count = state.members_by_connection_id.len();
             state.members_by_connection_id.retain(|connection, member| {
-let info = &member.info;
+                let info = &member.info;
                 let keep = !info.is_expired(oldest);
                 if !keep {
                     tracing::warn!(group = name, client = %info.client_id, peer = %info.peer, "removed a consumer that sends no heartbeats");
@@ -222,12 +222,13 @@ let info = &member.info;
             .collect()
     }
 
-    /// Returns the group memberships of `connection` whose client is also a member of the same
-    /// group on another connection. Each is returned as the client and the `ConsumerData` that a
-    /// heartbeat would carry for the group.
+    /// Finds the groups in which the client on `connection` is a member twice: once through this
+    /// connection, and once through another connection. For each such group, returns the client and
+    /// the `ConsumerData` that its heartbeat would carry.
     ///
-    /// Such a client sees this broker as two brokers, for example when this broker's address has
-    /// been lent to another broker.
+    /// A client opens two connections if it takes this broker for two different brokers. That
+    /// happens, for example, when this broker's address was also given out as the address of its
+    /// master.
     pub fn duplicate_memberships(&self, connection: u64) -> Vec<(ClientChannelInfo, ConsumerData)> {
         let duplicate_membership = |name: &str, group: &ConsumerGroup| {
             let state = group.state.read();
@@ -282,15 +283,14 @@ let info = &member.info;
 }
 
 impl ConsumerGroup {
-    /// Adds or updates the member `info` from the `data` of its heartbeat, and returns what has
-    /// changed. New subscriptions are charged to `memory`.
+    /// Adds `client` to the group, or updates its membership, from the `data` of its heartbeat.
+    /// Returns what has changed. New subscriptions are charged to `memory`.
     ///
-    /// Returns `None` if the group has been removed, in which case the caller must look it up
-    /// again.
+    /// Returns `None` if this group has been removed. The caller must then look up the group again.
     fn register(
         &self,
         data: &ConsumerData,
-        info: &ClientChannelInfo,
+        client: &ClientChannelInfo,
         memory: &MemoryPool,
     ) -> Option<ConsumerRegistrationOutcome> {
         let mut state = self.state.write();
@@ -302,23 +302,27 @@ impl ConsumerGroup {
         state.consume_type = data.consume_type;
         state.message_model = data.message_model;
         state.consume_from_where = data.consume_from_where;
-        let (have_topics_changed, has_all_subscriptions) =
-            state.update_subscriptions(&data.group_name, info, &data.subscription_data_set, memory);
+        let (have_topics_changed, has_stored_all_subscriptions) = state.update_subscriptions(
+            &data.group_name,
+            client,
+            &data.subscription_data_set,
+            memory,
+        );
 
-        let versions = data.subscription_data_set.iter();
+        let subscriptions = data.subscription_data_set.iter();
         let member = ConsumerGroupMember {
-            info: info.clone(),
-            sub_version_by_topic: versions
-                .map(|data| (data.topic.clone(), data.sub_version))
+            info: client.clone(),
+            sub_version_by_topic: subscriptions
+                .map(|subscription| (subscription.topic.clone(), subscription.sub_version))
                 .collect(),
             message_model: data.message_model,
         };
 
-        // Find out whether the group may have stopped reading a topic. This compares with the
-        // members before this heartbeat, so it must precede the insertion.
+        // Find out whether the group may have stopped reading a topic. The check needs the members
+        // as they were before this heartbeat, so it must run before `member` is inserted.
         let members = &state.members_by_connection_id;
         let has_unsubscribed = members
-            .get(&info.connection_id)
+            .get(&client.connection_id)
             .is_some_and(|previous| member.may_have_unsubscribed_since(previous));
         let was_offline = members.is_empty();
         let has_lost_member = members.len() < state.member_count_at_last_heartbeat;
@@ -326,21 +330,22 @@ impl ConsumerGroup {
 
         let is_new_member = state
             .members_by_connection_id
-            .insert(info.connection_id, member)
+            .insert(client.connection_id, member)
             .is_none();
         state.member_count_at_last_heartbeat = state.members_by_connection_id.len();
         if is_new_member {
-            tracing::info!(group = data.group_name, client = %info.client_id, peer = %info.peer, "a consumer joined");
+            tracing::info!(group = data.group_name, client = %client.client_id, peer = %client.peer, "a consumer joined");
         }
 
-        // A member without a subscription may read any topic, so no topic counts as abandoned then.
+        // A member that has sent no subscription may read any topic. While the group has such a
+        // member, no topic counts as unsubscribed.
         let may_have_unsubscribed_topic =
             may_read_fewer_topics && !state.has_member_without_subscription();
         Some(ConsumerRegistrationOutcome {
             needs_rebalance: is_new_member || have_topics_changed,
             is_new_member,
             may_have_unsubscribed_topic,
-            has_stored_all_subscriptions: has_all_subscriptions,
+            has_stored_all_subscriptions,
         })
     }
 
@@ -556,27 +561,32 @@ impl ConsumerGroupState {
 
     /// Applies the subscriptions of a heartbeat (upstream `ConsumerGroupInfo.updateSubscription`).
     ///
-    /// The subscriptions in `latest` replace older ones (see [`Self::replaces`]), and topics that
-    /// are missing from `latest` are removed. Returns two flags: whether the set of topics has
+    /// `latest` holds the subscriptions that `client` has sent. Each replaces the group's current
+    /// subscription to the same topic if [`Self::replaces`] allows that. Subscriptions to topics
+    /// that are missing from `latest` are removed.
+    ///
+    /// Returns `(have_topics_changed, has_stored_all)`: whether the set of subscribed topics has
     /// changed, and whether `memory` had room for all subscriptions.
     fn update_subscriptions(
         &mut self,
         group: &str,
-        info: &ClientChannelInfo,
+        client: &ClientChannelInfo,
         latest: &[SubscriptionData],
         memory: &MemoryPool,
     ) -> (bool, bool) {
         let mut have_topics_changed = false;
         let mut has_stored_all = true;
 
-        for data in latest {
-            let current = self.subscriptions.get(&data.topic);
+        for subscription in latest {
+            let current = self.subscriptions.get(&subscription.topic);
             let is_new_topic = current.is_none();
-            let keeps_current = current.is_some_and(|current| !self.replaces(info, data, current));
+            let keeps_current =
+                current.is_some_and(|current| !self.replaces(client, subscription, current));
             if keeps_current {
-                // `data` may be the same subscription, resent by a client that has reconnected.
-                self.adopt_orphaned_subscription(info, data);
-            } else if self.store_subscription(group, info, data, memory) {
+                // The client may have reconnected and resent the current subscription. The new
+                // connection then becomes that subscription's sender.
+                self.adopt_orphaned_subscription(client, subscription);
+            } else if self.store_subscription(group, client, subscription, memory) {
                 have_topics_changed |= is_new_topic;
             } else {
                 has_stored_all = false;
@@ -584,7 +594,9 @@ impl ConsumerGroupState {
         }
 
         self.subscriptions.retain(|topic, _| {
-            let keep = latest.iter().any(|data| data.topic == *topic);
+            let keep = latest
+                .iter()
+                .any(|subscription| subscription.topic == *topic);
             if !keep {
                 tracing::warn!(
                     group,
@@ -612,17 +624,18 @@ impl ConsumerGroupState {
         }
     }
 
-    /// Stores `data` as the group's subscription to its topic. Returns false, and changes nothing,
-    /// if `memory` has no room for it.
+    /// Stores `data`, which `client` has sent, as the group's subscription to `data.topic`. Returns
+    /// false, and changes nothing, if `memory` has no room for the subscription.
     fn store_subscription(
         &mut self,
         group: &str,
-        info: &ClientChannelInfo,
+        client: &ClientChannelInfo,
         data: &SubscriptionData,
         memory: &MemoryPool,
     ) -> bool {
-        // A replacement reuses the memory reservation of the subscription that it replaces. Grow
-        // the reservation first, so that the old subscription stays if there is no room.
+        // If the topic already has a subscription, the new subscription takes over its memory
+        // reservation. Grow that reservation first, so that the old subscription stays if there is
+        // no room.
         let bytes = ledger::subscription_bytes(data);
         if let Some(current) = self.subscriptions.get_mut(&data.topic)
             && !current.memory.try_grow_to(bytes)
@@ -630,12 +643,13 @@ impl ConsumerGroupState {
             return false;
         }
 
-        // A replacement also keeps the time at which the group first subscribed to the topic.
+        // Take the reservation and the creation time from the old subscription. The first
+        // subscription to a topic needs a new reservation.
         let (previous_data, created_at, mut reservation) =
             match self.subscriptions.remove(&data.topic) {
                 Some(previous) => (Some(previous.data), previous.created_at, previous.memory),
                 None => match memory.try_reserve(bytes) {
-                    Some(reservation) => (None, info.last_heartbeat_at, reservation),
+                    Some(reservation) => (None, client.last_heartbeat_at, reservation),
                     None => return false,
                 },
             };
@@ -646,7 +660,7 @@ impl ConsumerGroupState {
 
         let subscription = ConsumerGroupSubscription {
             data: Arc::new(data.clone()),
-            sender_connection_id: info.connection_id,
+            sender_connection_id: client.connection_id,
             created_at,
             memory: reservation,
         };

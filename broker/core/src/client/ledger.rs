@@ -121,14 +121,14 @@ impl ClientRegistrationMemoryTracker {
         )
     }
 
-    /// Accounts for either all of `registrations` or none, and returns false if they would exceed
-    /// the connection's or the broker's limit.
+    /// Charges `registrations` to the memory accounts of the connection and of the broker. If that
+    /// would exceed the limit of either account, charges none of them and returns false.
     ///
-    /// Each registration comes with the number of bytes that it needs in addition to its name and
-    /// the fixed overhead.
+    /// Each registration is paired with its extra size: the bytes that it needs beyond its name and
+    /// the fixed overhead `ENTRY_BYTES`.
     fn admit_all<const N: usize>(
         &self,
-        connection: u64,
+        connection_id: u64,
         registrations: [(ConnectionRegistrationItem, usize); N],
     ) -> bool {
         let sized_registrations = registrations.map(|(registration, extra_bytes)| {
@@ -136,9 +136,10 @@ impl ClientRegistrationMemoryTracker {
             (registration, bytes)
         });
 
-        // Compute the new totals. A renewal replaces the size that was accounted before.
+        // Compute the new totals. If a registration is already charged, its new size replaces its
+        // old size.
         let accounts = &mut *self.0.lock();
-        let account = accounts.connections.entry(connection).or_default();
+        let account = accounts.connections.entry(connection_id).or_default();
         let mut connection_total = account.total_bytes;
         let mut broker_total = accounts.total_bytes;
         for (registration, bytes) in &sized_registrations {

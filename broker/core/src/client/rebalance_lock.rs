@@ -79,9 +79,11 @@ impl QueueLockEntry {
 }
 
 impl RebalanceLockManager {
-    /// Locks for `client_id` each of `queues` that is free or whose lock has expired, and renews
-    /// the client's existing locks. Returns which of `queues` the client now holds. No new lock is
-    /// granted while the table is full.
+    /// Tries to lock each of `queues` for the client `client_id` of the consumer group `group`.
+    /// Returns the queues that the client now holds.
+    ///
+    /// A queue is granted if it is free or its lock has expired. A lock that the client already
+    /// holds is renewed. No new lock is granted while the lock table is full.
     pub fn try_lock_batch<'q>(
         &self,
         group: &str,
@@ -98,13 +100,17 @@ impl RebalanceLockManager {
         let mut locked_queues = BTreeSet::new();
         for queue in queues {
             let has_room = locks.len() < MAX_LOCKS_PER_GROUP;
-            let new_lock = || self.new_lock(group, queue, client_id, now);
+            let try_create_lock = || self.new_lock(group, queue, client_id, now);
             match locks.get_mut(queue) {
                 Some(lock) if lock.client_id == client_id => {
-                    // Timely renewals are not logged, so a successor would let the lock expire
-                    // `LOCK_MAX_LIVE` after taking over. A late renewal may come from a master that
-                    // was frozen and has been replaced, and the client would trust it beyond that
-                    // expiry. Log it like a grant, which only the current master can do.
+                    // A renewal is normally not written to the state log. After a failover, the new
+                    // master therefore lets the lock expire `LOCK_MAX_LIVE` after it has taken
+                    // over.
+                    //
+                    // A late renewal is dangerous: this broker may have been frozen and replaced as
+                    // master in the meantime. The client would then trust a lock that the new
+                    // master lets expire. So write a late renewal to the state log like a grant.
+                    // That write succeeds only on the current master.
                     let lock_age = now.saturating_sub(lock.renewed_at);
                     let is_late_renewal = lock_age > LOCK_MAX_LIVE - CLIENT_LOCK_LIVE;
                     if is_late_renewal {
@@ -113,7 +119,9 @@ impl RebalanceLockManager {
                     lock.renewed_at = now;
                 }
                 Some(lock) if lock.is_expired(now) => {
-                    let Some(new) = new_lock() else { continue };
+                    let Some(granted_lock) = try_create_lock() else {
+                        continue;
+                    };
                     tracing::info!(
                         group,
                         topic = queue.topic,
@@ -122,12 +130,14 @@ impl RebalanceLockManager {
                         to = client_id,
                         "an expired queue lock goes to another client"
                     );
-                    *lock = new;
+                    *lock = granted_lock;
                     self.note_grant(group, queue);
                 }
                 None if has_room => {
-                    let Some(new) = new_lock() else { continue };
-                    locks.insert(queue.clone(), new);
+                    let Some(granted_lock) = try_create_lock() else {
+                        continue;
+                    };
+                    locks.insert(queue.clone(), granted_lock);
                     self.note_grant(group, queue);
                 }
                 // Another client holds the lock, or the group has too many locks.

@@ -88,8 +88,9 @@ impl TopicRouteCache {
     /// Returns the route of a topic and its brokers' gRPC ports, or `None` if the topic does not
     /// exist.
     ///
-    /// The cached route is used unless it is older than `max_age` or was invalidated. If no name
-    /// server responds, the cached route is returned regardless of its age.
+    /// A cached route is used unless it is older than `max_age` or was fetched before
+    /// `stale_before`. Otherwise the name servers are asked. If none of them responds, the cached
+    /// route is returned regardless of its age.
     pub async fn recent_route(
         &self,
         topic: &str,

@@ -403,8 +403,9 @@ impl DueMessageDeliverer {
         Ok(end)
     }
 
-    /// Appends the messages in one batch, together with `progress` if it is given. Returns the
-    /// position at which the batch ends, or 0 if it is empty.
+    /// Appends due messages to their real topics in one batch. If `progress` is given, the batch
+    /// also records that delivery progress. Returns the log position at which the batch ends, or 0
+    /// if there are no messages.
     fn append(
         &self,
         messages: &[DueDelayedMessage<'_>],
@@ -436,7 +437,8 @@ impl DueMessageDeliverer {
         let priority = self.priority(&messages[0]);
         let appended = match progress {
             Some(progress) => {
-                // The state log needs the positions of the waiting records that are now delivered.
+                // Each message is a copy of a delayed record in the log. The state log needs the
+                // positions of these source records.
                 let source_offset =
                     |m: &DueDelayedMessage<'_>| m.record.physical_offset.unsigned_abs();
                 let source_offsets = messages.iter().map(source_offset).collect();
@@ -449,7 +451,7 @@ impl DueMessageDeliverer {
         // Write the appended records and dispatch them to their queues.
         self.store.drive();
 
-        // Update the statistics once per run of messages with the same topic.
+        // Update the statistics once for each run of consecutive messages with the same topic.
         let stored: Vec<_> = messages.iter().zip(&appended.records).collect();
         for run in stored.chunk_by(|(a, _), (b, _)| a.topic == b.topic) {
             let (first_message, _) = run[0];

@@ -197,8 +197,9 @@ struct DelayLevelClockRollback {
 }
 
 impl ScheduleMessageService {
-    /// Creates the service with the offsets from `path`, which is `config/delayOffset.json`. If the
-    /// file is missing, every level starts at its first message.
+    /// Creates the service, and loads each delay level's delivery offset from the file at `path`
+    /// (`config/delayOffset.json`). If the file is missing, every level starts at its first
+    /// message.
     pub fn load(
         path: PathBuf,
         levels: DelayLevels,
@@ -208,7 +209,8 @@ impl ScheduleMessageService {
         config_writer: Arc<ConfigFileWriter>,
         persist_interval_ms: i64,
     ) -> Result<Self, config_file::ConfigFileError> {
-        let saved: DelayOffsetSerializeWrapper = config_file::read(&path)?.unwrap_or_default();
+        let saved_offsets: DelayOffsetSerializeWrapper =
+            config_file::read(&path)?.unwrap_or_default();
 
         Ok(Self {
             deliverer,
@@ -221,9 +223,9 @@ impl ScheduleMessageService {
             timer_precision_ms: None,
             expiring_below_phy_offset: AtomicU64::new(0),
             progress: Mutex::new(LevelProgress {
-                confirmed_offsets: saved.offset_table.clone(),
-                offsets: saved.offset_table,
-                version: saved.data_version.unwrap_or_default(),
+                confirmed_offsets: saved_offsets.offset_table.clone(),
+                offsets: saved_offsets.offset_table,
+                version: saved_offsets.data_version.unwrap_or_default(),
                 ..LevelProgress::default()
             }),
             signal: Arc::default(),
@@ -302,11 +304,12 @@ impl ScheduleMessageService {
         }
     }
 
-    /// Whether retention may delete the log below `log_end`: all delayed messages in that part have
-    /// left their levels, and their copies are flushed. Blocks while it waits for the flush.
+    /// Whether retention may delete the log below `log_end`. That requires that all delayed
+    /// messages below `log_end` have been delivered or converted to timer messages, and that the
+    /// resulting records are flushed. Blocks while it waits for the flush.
     ///
-    /// If some messages still wait there, returns false and asks the worker to convert them to
-    /// timer messages, which copies them to the end of the log.
+    /// If some delayed messages still wait below `log_end`, returns false and asks the worker to
+    /// convert them to timer messages. The conversion copies them to the end of the log.
     pub fn can_release(&self, log_end: u64) -> bool {
         let (confirmed_offsets, delivered_end) = {
             let mut progress = self.progress.lock();
@@ -317,24 +320,29 @@ impl ScheduleMessageService {
             )
         };
 
+        // Add up the sizes of the messages that still wait below `log_end`.
         let pending_bytes: Result<usize, ReadError> = (1..=self.levels.max())
             .map(|level| {
                 let offset = confirmed_offsets.get(&level).copied().unwrap_or(0);
                 self.pending_bytes(level, offset, log_end)
             })
             .sum();
-        let Ok(bytes) = pending_bytes else {
-            // Keep the log if it is unknown whether messages wait in it.
+        let Ok(pending_bytes) = pending_bytes else {
+            // A queue cannot be read, so messages may still wait below `log_end`. Keep the log.
             return false;
         };
-        if bytes == 0 {
+        if pending_bytes == 0 {
             return self.store.wait_flushed(delivered_end, FLUSH_TIMEOUT);
         }
 
-        // Ask for the conversion only if the disk has room for all copies. Copying just some would
-        // free nothing, and would use up the space that consumers need.
+        // Ask for the conversion only if the disk has room to copy all waiting messages. Copying
+        // just some of them would free no segment, and would use up disk space that consumers need.
         let priority = AppendPriority::Essential;
-        if self.store.check_writable(priority, || bytes).is_ok() {
+        if self
+            .store
+            .check_writable(priority, || pending_bytes)
+            .is_ok()
+        {
             self.expiring_below_phy_offset
                 .store(log_end, Ordering::Relaxed);
             self.signal.wake();
@@ -500,14 +508,16 @@ impl ScheduleMessageService {
         progress.dirty = true;
     }
 
-    /// Delivers one batch of each level, saves the offsets if it is time, and returns when to run
-    /// again.
+    /// Delivers one batch of each delay level, periodically saves the levels' offsets, and returns
+    /// when to run again.
     ///
-    /// The offsets are saved in two phases. A checkpoint is taken once per `persist_interval`, and
-    /// is saved when the log has flushed the deliveries that it covers.
+    /// The offsets are saved in two phases. Once per `persist_interval`, they are copied to a
+    /// checkpoint in memory. The checkpoint is written to its file as soon as the messages that it
+    /// marks as delivered are flushed.
     fn step(&self, state: &mut WorkerState, target: &DueMessageDestination) -> NextStep {
-        // If retention wants to delete another segment, idle levels may have messages to convert to
-        // timer messages, so examine all levels again.
+        // Retention changes `expiring_below_phy_offset` when it wants to delete another segment.
+        // The waiting messages in that segment must then become timer messages, so even idle levels
+        // must be examined again.
         let expiring_below = self.expiring_below_phy_offset.load(Ordering::Relaxed);
         if state.expiring_below_phy_offset != expiring_below {
             state.expiring_below_phy_offset = expiring_below;
@@ -520,26 +530,27 @@ impl ScheduleMessageService {
         let now = self.clock.now_ms();
         let has_more_work = self.deliver_all_levels(state, now, target);
 
-        // Dropped messages advance the offsets without leaving a record in the log, so report the
-        // offsets to the state log separately.
+        // A delivery logs its progress together with its messages. A dropped message advances its
+        // level's offset without such a record, so also report the offsets to the state log here.
         self.deliverer.note_progress(&self.delivery_progress());
 
-        let monotonic = self.clock.monotonic();
+        let monotonic_now = self.clock.monotonic();
         let mut next_persist_at = persist_at;
-        if monotonic >= persist_at && self.progress.lock().pending_checkpoint.is_none() {
+        if monotonic_now >= persist_at && self.progress.lock().pending_checkpoint.is_none() {
             self.take_checkpoint();
-            next_persist_at = monotonic + self.persist_interval;
+            next_persist_at = monotonic_now + self.persist_interval;
             state.next_persist_at = Some(next_persist_at);
         }
 
-        let save_at = if self.save_checkpoint() {
-            // The checkpoint still waits for its flush, so poll for that.
+        let is_checkpoint_still_pending = self.save_checkpoint();
+        let save_at = if is_checkpoint_still_pending {
+            // The checkpoint's messages are not flushed yet. Request a flush, and try again soon.
             self.store.request_flush();
             Some(now + CHECKPOINT_POLL_MS)
         } else {
             // Come back for the next checkpoint only if there will be something to save.
             let is_dirty = self.progress.lock().dirty;
-            is_dirty.then(|| now + millis(next_persist_at.saturating_sub(monotonic)))
+            is_dirty.then(|| now + millis(next_persist_at.saturating_sub(monotonic_now)))
         };
 
         if has_more_work {
@@ -552,16 +563,18 @@ impl ScheduleMessageService {
             return NextStep::Idle;
         };
 
-        // Use a bounded `After` rather than `At`. If the wall clock is set back, `At` would sleep
-        // longer, and no step would run to notice the rollback.
+        // Return a short duration (`After`) rather than a wall-clock time (`At`). If the wall clock
+        // were set back, `At` would sleep too long, and no step would run to notice the change of
+        // the clock.
         let wait_ms = u64::try_from(wake_at - self.clock.now_ms()).unwrap_or(0);
         NextStep::After(Duration::from_millis(wait_ms).min(CLOCK_CHECK_INTERVAL))
     }
 
-    /// Delivers one batch of each level that is not idle. Returns whether some level may have more
-    /// due messages.
+    /// Delivers one batch of each delay level, except for the idle levels. Returns whether some
+    /// level may have more due messages.
     ///
-    /// A level becomes idle until its first message is due, or after a failure until the retry.
+    /// A level whose first message is not due yet is idle until that message's due time. A level
+    /// whose delivery has failed is idle until it is time to retry.
     fn deliver_all_levels(
         &self,
         state: &mut WorkerState,
@@ -584,7 +597,7 @@ impl ScheduleMessageService {
                 Ok(NextStep::At(due_at)) => {
                     idle_periods.insert(level, now..due_at);
                 }
-                Ok(next) => has_more_work |= next == NextStep::Again,
+                Ok(next_step) => has_more_work |= next_step == NextStep::Again,
                 Err(failure) => {
                     tracing::warn!(level, %failure, "cannot deliver delayed messages; will try again");
                     idle_periods.insert(level, now..now + millis(failure.retry_delay()));
@@ -596,69 +609,76 @@ impl ScheduleMessageService {
 
     /// Delivers the due messages of a level, at most one batch.
     ///
-    /// Returns when the level needs attention again: `At` the due time of its first waiting
-    /// message, `Again` if more messages may be ready, or `Idle` until a message arrives.
+    /// Returns when the level must be examined again:
+    /// - `At(due time)` if its first remaining message is not due yet;
+    /// - `Again` if more messages may be ready;
+    /// - `Idle` if there is nothing to do until a message arrives.
     fn deliver_level(
         &self,
         level: i32,
         now: i64,
-        rollbacks: &mut BTreeMap<i32, DelayLevelClockRollback>,
+        clock_rollbacks: &mut BTreeMap<i32, DelayLevelClockRollback>,
         target: &DueMessageDestination,
     ) -> Result<NextStep, DueMessageDeliveryError> {
         let Some(queue) = self.store.find_queue(SCHEDULE_TOPIC, queue_of_level(level)) else {
             return Ok(NextStep::Idle);
         };
+
+        // `generation` changes if the offsets are replaced during this delivery. `correct` and
+        // `advance` then leave the new offsets alone.
         let (recorded_offset, generation) = {
             let progress = self.progress.lock();
             let offset = progress.offsets.get(&level).copied().unwrap_or(0);
             (offset, progress.generation)
         };
 
-        // Clamp the offset to the queue, because retention may have raised the queue's minimum
-        // offset. `correct_offsets` has fixed every other mismatch before the first message
-        // arrived.
+        // Retention may have deleted the messages at the recorded offset, so clamp that offset to
+        // the bounds of the queue.
         let min_offset = queue.min_offset();
         let max_offset = queue.max_offset();
         let offset = self.correct(level, recorded_offset, (min_offset, max_offset), generation);
 
-        let (mut batch, mut next) =
-            self.find_ready_messages(level, offset..max_offset, now, rollbacks, target)?;
+        let (mut batch, mut next_step) =
+            self.find_ready_messages(level, offset..max_offset, now, clock_rollbacks, target)?;
         if batch.is_empty() {
-            return Ok(next);
+            return Ok(next_step);
         }
 
-        // Limit the batch's size in bytes. The messages that are cut off are ready for the next
-        // step.
-        let max_len = batch_len(batch.iter().map(|message| message.phy_offset_and_size.1));
-        if max_len < batch.len() {
-            batch.truncate(max_len);
-            next = NextStep::Again;
+        // Limit the batch's total size in bytes. The messages that do not fit are delivered in the
+        // next step.
+        let sizes = batch.iter().map(|message| message.phy_offset_and_size.1);
+        let fitting_count = batch_len(sizes);
+        if fitting_count < batch.len() {
+            batch.truncate(fitting_count);
+            next_step = NextStep::Again;
         }
 
         let next_offset = offset + i64::try_from(batch.len()).unwrap_or(0);
         let progress = DelayProgress::of_levels([(level, next_offset)]);
-        let log_end = self.deliver(&batch, &progress, target)?;
-        self.advance(level, next_offset, log_end, generation);
+        let delivered_end = self.deliver(&batch, &progress, target)?;
+        self.advance(level, next_offset, delivered_end, generation);
 
         // After a delivery, look at the level again at once, unless its next due time is known.
-        Ok(match next {
-            NextStep::At(_) => next,
+        Ok(match next_step {
+            NextStep::At(_) => next_step,
             _ => NextStep::Again,
         })
     }
 
-    /// Finds the messages at the start of `backlog`, a level's undelivered queue offsets, that can
-    /// leave the level now: those that are due, and those that must become timer messages.
+    /// Finds the messages that can leave a delay level now: those that are due, and those that must
+    /// become timer messages because retention wants to delete their segment. `backlog` is the
+    /// range of the level's undelivered queue offsets.
     ///
-    /// Also returns why the search ended, as the level's next step: `At` the due time of a message
-    /// that must wait, `Idle` if there is no further visible message, or `Again` if more may
-    /// follow.
+    /// Also returns the level's next step, which depends on why the search ended:
+    /// - `At(due time)` if the next message is not due yet;
+    /// - `Idle` if there is no further visible message;
+    /// - `Again` if all entries that were read are ready, so that more may follow.
     fn find_ready_messages(
         &self,
         level: i32,
         backlog: Range<i64>,
         now: i64,
-        rollbacks: &mut BTreeMap<i32, DelayLevelClockRollback>,
+        clock_rollbacks: &mut BTreeMap<i32, DelayLevelClockRollback>,
         target: &DueMessageDestination,
     ) -> Result<(Vec<DelayedMessageRef>, NextStep), ReadError> {
         let queue_id = queue_of_level(level);
@@ -672,9 +692,10 @@ impl ScheduleMessageService {
             return Ok((Vec::new(), NextStep::Idle));
         }
 
-        // In the schedule topic, a ConsumeQueue entry holds the due time in place of the tag hash.
         let is_own_log = matches!(target, DueMessageDestination::OwnLog);
         let mut messages = Vec::new();
+
+        // In the schedule topic, a ConsumeQueue entry holds the due time in place of the tag hash.
         for (offset, (phy_offset, size, stored_due_at)) in (backlog.start..).zip(entries) {
             let phy_offset = phy_offset.unsigned_abs();
             let size = size.unsigned_abs();
@@ -683,12 +704,12 @@ impl ScheduleMessageService {
                 (offset, backlog.end),
                 stored_due_at,
                 now,
-                rollbacks,
+                clock_rollbacks,
             );
 
-            // A message that is not due yet can leave only by becoming a timer message in this
-            // broker's log. If it cannot, stop here: the later messages of the level are not due
-            // either.
+            // A message that is not due yet can leave its level only by becoming a timer message in
+            // this broker's log. If it gets no timer slot, stop here, because the later messages of
+            // the level are not due either.
             let is_early = due_at > now;
             let timer_due_ms = if is_early && is_own_log {
                 self.timer_slot(phy_offset, due_at)?
@@ -699,8 +720,8 @@ impl ScheduleMessageService {
                 return Ok((messages, NextStep::At(due_at)));
             }
 
-            // A message is in its queue a moment before it is visible. Stop at such a message: this
-            // thread is woken when it becomes visible.
+            // A message enters its queue a moment before it becomes visible to readers. Stop at
+            // such a message. The worker is woken when the message becomes visible.
             if !self.store.is_visible(phy_offset, size) {
                 return Ok((messages, NextStep::Idle));
             }
@@ -768,12 +789,14 @@ impl ScheduleMessageService {
         due_at.min(now + millis(rollback.latest_due_at.saturating_sub(monotonic)))
     }
 
-    /// Delivers the messages to their real topics, or converts them to timer messages. Messages
-    /// that cannot be read or restored are dropped. `progress` must already include all of
-    /// `messages`.
+    /// Delivers the messages to their real topics. A message that has a `timer_due_ms` is converted
+    /// to a timer message instead. Messages that cannot be read, or must no longer be delivered,
+    /// are dropped.
     ///
-    /// Returns the log position at which the last one ends, or 0 if none was stored in this
-    /// broker's log.
+    /// `progress` has the offsets that the levels will have after this delivery.
+    ///
+    /// Returns the log position at which the last stored message ends, or 0 if no message was
+    /// stored in this broker's log.
     fn deliver(
         &self,
         messages: &[DelayedMessageRef],
@@ -787,21 +810,25 @@ impl ScheduleMessageService {
             .collect();
         let ranges = self.store.read_records(&locations, &mut bytes)?;
 
-        let mut due_messages = Vec::with_capacity(ranges.len());
+        let mut outgoing_messages = Vec::with_capacity(ranges.len());
         for (range, message) in ranges.into_iter().zip(messages) {
             let Some(range) = range else {
-                let position = message.phy_offset_and_size.0;
+                let (position, _) = message.phy_offset_and_size;
                 tracing::warn!(position, "a delayed message is no longer in the log");
                 continue;
             };
 
             match MessageRecordView::parse(&bytes[range]) {
                 Ok(record) => {
-                    let restored = self.deliverer.restore(record, record.properties.into());
-                    due_messages.extend(restored.map(|restored| match message.timer_due_ms {
+                    // Restore the message's real topic and queue.
+                    let Some(restored) = self.deliverer.restore(record, record.properties.into())
+                    else {
+                        continue;
+                    };
+                    outgoing_messages.push(match message.timer_due_ms {
                         Some(slot_ms) => restored.into_timer_message(slot_ms),
                         None => restored,
-                    }));
+                    });
                 }
                 Err(error) => {
                     tracing::error!(%error, "a delayed message cannot be read; dropped");
@@ -809,7 +836,7 @@ impl ScheduleMessageService {
             }
         }
 
-        self.deliverer.deliver(&due_messages, progress, target)
+        self.deliverer.deliver(&outgoing_messages, progress, target)
     }
 
     /// Records that `level` is delivered up to queue offset `offset`, by messages that end at log

@@ -39,6 +39,8 @@ use super::delivery::{
 use crate::service::{NextStep, Service, ServiceWakeupSignal};
 use crate::state_log::DelayProgress;
 
+/// The id of the timer topic's only queue.
+const TIMER_QUEUE_ID: i32 = 0;
 /// The most by which another member's clock is expected to be ahead.
 const MAX_CLOCK_SKEW_MS: i64 = 10_000;
 /// The interval at which changing progress is synced to disk.
@@ -256,7 +258,7 @@ impl TimerMessageService {
     /// broker. Call this before a master accepts its first message; otherwise that message could be
     /// considered delivered.
     pub fn correct_offset(&self) {
-        let queue = self.store.find_queue(TIMER_TOPIC, 0);
+        let queue = self.store.find_queue(TIMER_TOPIC, TIMER_QUEUE_ID);
         let end = EndOffsets {
             queue_offset: queue.map_or(0, |queue| queue.end_offset()),
             phy_offset: self.store.appended_offset(),
@@ -309,36 +311,43 @@ impl TimerMessageService {
         self.wake(|inbox| inbox.may_have_lost_deliveries = true);
     }
 
-    /// Whether retention may delete the range `log`, which is the case if no timer message waits in
-    /// it. Otherwise, asks the worker to copy the waiting messages to the end of the log, which it
-    /// does on a master.
-    pub fn can_release(&self, log: Range<u64>) -> bool {
+    /// Returns whether retention may delete `log_range` from the commit log, which is the case if
+    /// no undelivered timer message is stored there.
+    ///
+    /// If there are such messages, asks the timer worker to copy them to the end of the log. Only
+    /// the worker of a master makes these copies.
+    pub fn can_release(&self, log_range: Range<u64>) -> bool {
         if !self.settings.enabled {
             return true;
         }
 
-        // Lock the index before reading the progress, so that an index that is being rebuilt is
-        // never paired with the progress from before the rebuild.
+        // Lock the index before reading the progress. A rebuild changes both under this lock, so
+        // the two are then consistent.
         let index = self.index.lock();
         let progress = *self.progress.lock();
 
-        // A message can wait in the range in two ways. First, it may not be indexed yet. The queue
-        // is in log order, so checking the first unindexed record is enough.
-        let Ok(unindexed) =
-            self.store
-                .query_consume_queue(TIMER_TOPIC, 0, progress.queue_offset, 1)
-        else {
+        // The range can hold two kinds of undelivered messages. The first kind is not indexed yet.
+        // The timer topic's queue is in log order, so it is enough to check its first unindexed
+        // record.
+        let max_count = 1;
+        let Ok(unindexed) = self.store.query_consume_queue(
+            TIMER_TOPIC,
+            TIMER_QUEUE_ID,
+            progress.queue_offset,
+            max_count,
+        ) else {
             return false;
         };
         let has_unindexed = unindexed
             .first()
-            .is_some_and(|(position, ..)| log.contains(&position.unsigned_abs()));
+            .is_some_and(|(position, ..)| log_range.contains(&position.unsigned_abs()));
 
-        // Second, it may be in the index and not delivered yet.
+        // The second kind is indexed but not delivered yet. `only_in` leaves out the messages that
+        // already have a copy later in the log.
         let indexed = match &*index {
-            Some(index) => index.only_in(progress.read_time_ms, log.clone()),
+            Some(index) => index.only_in(progress.read_time_ms, log_range.clone()),
             // The index is not open yet, so deleting is safe only if the timer topic is unused.
-            None => return self.store.max_offset(TIMER_TOPIC, 0) == 0,
+            None => return self.store.max_offset(TIMER_TOPIC, TIMER_QUEUE_ID) == 0,
         };
         drop(index);
 
@@ -355,10 +364,11 @@ impl TimerMessageService {
             return true;
         }
 
-        // The worker copies only when no slot is partly delivered, so from now on any stalled
-        // delivery blocks retention. Tell the deliverer, so that it may use the disk's reserve.
-        self.deliverer.note_blocked_retention(log.end);
-        self.wake(|inbox| inbox.expiring_commit_log_range = Some(log));
+        // The worker cannot copy while the messages of one due time are only partly delivered. So
+        // from now on, a stalled delivery blocks retention. Tell the deliverer, which may then use
+        // the reserved disk space to finish the delivery.
+        self.deliverer.note_blocked_retention(log_range.end);
+        self.wake(|inbox| inbox.expiring_commit_log_range = Some(log_range));
         false
     }
 
@@ -395,15 +405,18 @@ impl TimerMessageService {
         });
 
         let progress_offset = self.progress.lock().queue_offset;
-        let indexed_offset = progress_offset.max(self.store.min_offset(TIMER_TOPIC, 0));
-        let unindexed_count = self.store.max_offset(TIMER_TOPIC, 0) - indexed_offset;
+        let indexed_offset =
+            progress_offset.max(self.store.min_offset(TIMER_TOPIC, TIMER_QUEUE_ID));
+        let unindexed_count = self.store.max_offset(TIMER_TOPIC, TIMER_QUEUE_ID) - indexed_offset;
 
         (overdue_ms.max(0) / 1000, unindexed_count.max(0))
     }
 
-    /// The number of messages that are still to be delivered. Every unindexed record counts as one,
-    /// so the result may be too high. Returns `None` if the index is not open or cannot be read.
-    /// Reads the whole index.
+    /// Returns the number of timer messages that are still to be delivered. Reads the whole timer
+    /// index, and returns `None` if the index is not open or cannot be read.
+    ///
+    /// The result may be too high, because every record of the timer topic that is not indexed yet
+    /// counts as a message to deliver.
     ///
     /// Returns `Some(0)` while timers are disabled, even if the store holds timer messages.
     pub fn undelivered(&self) -> Option<i64> {
@@ -411,19 +424,25 @@ impl TimerMessageService {
             return Some(0);
         }
 
-        // Count the unindexed records first, so that one that is indexed meanwhile is not missed.
-        let unindexed_count = self.delivery_lag().1;
+        // Count the unindexed records before reading the index. In the opposite order, a record
+        // that is indexed in between would be missed.
+        let (_, unindexed_count) = self.delivery_lag();
         let progress = *self.progress.lock();
 
-        // Count slot by slot, because a recall cancels only messages of its own slot. The entries
-        // come in order of due time, so a new due time completes the previous slot.
+        // Entries with the same due time form a slot. Count slot by slot, because a recall cancels
+        // only messages of its own slot. The entries are visited in order of due time, so a slot is
+        // complete when the due time changes.
         let mut waiting_count = 0;
-        let mut slot: Vec<TimerIndexEntry> = Vec::new();
+        let mut slot_entries: Vec<TimerIndexEntry> = Vec::new();
         let visit_entry = |entry: TimerIndexEntry| {
-            if slot.last().is_some_and(|last| last.due_ms != entry.due_ms) {
-                waiting_count += self.count_deliverable(std::mem::take(&mut slot), &progress)?;
+            if slot_entries
+                .last()
+                .is_some_and(|last| last.due_ms != entry.due_ms)
+            {
+                waiting_count +=
+                    self.count_deliverable(std::mem::take(&mut slot_entries), &progress)?;
             }
-            slot.push(entry);
+            slot_entries.push(entry);
             Ok(())
         };
         let index = self.index.lock();
@@ -434,7 +453,9 @@ impl TimerMessageService {
         drop(index);
 
         // The last slot has not been counted yet.
-        Some(waiting_count + self.count_deliverable(slot, &progress).ok()? + unindexed_count)
+        Some(
+            waiting_count + self.count_deliverable(slot_entries, &progress).ok()? + unindexed_count,
+        )
     }
 
     /// The number of messages that delivering a slot with these entries would store.
@@ -525,25 +546,27 @@ impl TimerMessageService {
         Ok(record.and_then(|record| Some(TimerIndexEntry::from_record(&record)?.0)))
     }
 
-    /// Opens the index and the progress files, resuming where this broker or Apache's broker
-    /// stopped.
+    /// Opens the timer index and the progress files, and returns the worker's initial state. The
+    /// worker resumes where the last user of the store stopped, whether that was this broker or
+    /// Apache's broker.
     fn open(&self) -> std::io::Result<TimerWorkerState> {
         let was_power_lost = self.store.last_shutdown() == LastShutdown::PowerLost;
-        let upstream_files = ApacheTimerWheelFiles::new(&self.root);
-        let checkpoint = upstream_files.checkpoint()?;
+        let apache_wheel_files = ApacheTimerWheelFiles::new(&self.root);
+        let apache_checkpoint = apache_wheel_files.checkpoint()?;
         let dir = timer_dir(&self.root);
-        let (mut files, saved_progress) =
-            TimerProgressFiles::open(&dir, was_power_lost, checkpoint.as_ref())?;
+        let (mut progress_files, saved_progress) =
+            TimerProgressFiles::open(&dir, was_power_lost, apache_checkpoint.as_ref())?;
 
         let (index, progress) = match saved_progress {
             Some(progress) => (TimerIndex::open(dir, progress.read_time_ms)?, progress),
             None => {
-                // The store is new, or Apache's broker has used it last. Start from its timer
-                // wheel.
-                let mut index = TimerIndex::open(dir, i64::MIN)?;
-                let progress = self.import_timer_wheel(&mut index, &upstream_files, checkpoint)?;
-                files.sync(&progress)?;
-                files.save(&progress)?;
+                // The store is new, or Apache's broker has used it last. Import Apache's timer wheel.
+                let earliest_read_time_ms = i64::MIN;
+                let mut index = TimerIndex::open(dir, earliest_read_time_ms)?;
+                let progress =
+                    self.import_timer_wheel(&mut index, &apache_wheel_files, apache_checkpoint)?;
+                progress_files.sync(&progress)?;
+                progress_files.save(&progress)?;
                 (index, progress)
             }
         };
@@ -551,16 +574,18 @@ impl TimerMessageService {
         *self.index.lock() = Some(index);
         *self.progress.lock() = progress;
 
+        // Nothing has been delivered since this start.
+        let delivered_end_phy_offset = 0;
         Ok(TimerWorkerState {
-            progress_files: files,
-            apache_wheel_files: upstream_files,
+            progress_files,
+            apache_wheel_files,
             progress,
-            delivered_end_phy_offset: 0,
+            delivered_end_phy_offset,
             indexed_queue_offset: progress.queue_offset,
             last_indexed_record: None,
             current_slot: None,
             unconfirmed_progress: VecDeque::new(),
-            confirmed_progress: (0, progress),
+            confirmed_progress: (delivered_end_phy_offset, progress),
             written_progress: progress,
             pending_checkpoint: None,
             fsynced_progress: progress,
@@ -575,12 +600,12 @@ impl TimerMessageService {
         })
     }
 
-    /// Replaces the content of `index` with the waiting messages of Apache's timer wheel, and
-    /// returns the progress from which to continue.
+    /// Replaces the content of `index` with the waiting messages from the timer wheel that Apache's
+    /// broker has left in this store. Returns the progress from which to continue.
     ///
     /// The wheel is unreliable if it has no `checkpoint`, or if Apache's broker kept its timers in
-    /// RocksDB. The index then stays empty, and the progress starts at queue offset 0, so that the
-    /// whole timer topic is indexed.
+    /// RocksDB. In these cases the index stays empty and the returned progress has queue offset 0,
+    /// so that the whole timer topic is indexed again.
     fn import_timer_wheel(
         &self,
         index: &mut TimerIndex,
@@ -591,7 +616,8 @@ impl TimerMessageService {
         let has_checkpoint = checkpoint.is_some();
         let checkpoint = checkpoint.unwrap_or_default();
 
-        // The callback cannot return an error, so it leaves the error in `read_error`.
+        // `wheel_files.read` looks up records through the callback `entry_at`. The callback cannot
+        // return an error, so it leaves the error in `read_error`.
         let read_error = Cell::new(None);
         let entry_at = |phy_offset, _| {
             self.record(phy_offset).unwrap_or_else(|error| {
@@ -618,13 +644,17 @@ impl TimerMessageService {
             );
         }
 
-        // Resume at the lower of the checkpoint's own offset and its master's, as upstream's
-        // `TimerMessageStore.recover` does. A master offset of 0 is unset. Without a checkpoint,
-        // both are 0.
-        let queue_offset = match checkpoint.master_timer_queue_offset {
-            _ if self.settings.rocksdb_enabled => 0,
-            0 => checkpoint.timer_queue_offset,
-            master_offset => checkpoint.timer_queue_offset.min(master_offset),
+        // The checkpoint has two queue offsets: that of the broker that wrote it, and that of that
+        // broker's master. Resume at the lower one, as upstream's `TimerMessageStore.recover` does.
+        // A master offset of 0 means that it is unset. Without a checkpoint, both offsets are 0.
+        let own_offset = checkpoint.timer_queue_offset;
+        let master_offset = checkpoint.master_timer_queue_offset;
+        let queue_offset = if self.settings.rocksdb_enabled {
+            0
+        } else if master_offset == 0 {
+            own_offset
+        } else {
+            own_offset.min(master_offset)
         };
         Ok(TimerDeliveryProgress {
             read_time_ms,
@@ -644,38 +674,43 @@ impl TimerMessageService {
         operation(index).map_err(DueMessageDeliveryError::TimerIndex)
     }
 
-    /// Runs one step of the worker: applies the inputs from other threads, indexes new records,
-    /// delivers due messages, copies messages out of an expiring segment, and saves the progress.
-    /// Returns when to run again.
+    /// Runs one step of the timer worker: applies the inputs from other threads, indexes new
+    /// records, delivers due messages, and saves the progress. If retention wants to delete a
+    /// segment, the step also copies the waiting messages out of that segment. Returns when to run
+    /// again.
     ///
-    /// Every member indexes and saves. Only a master, or a slave that acts for it, delivers, and
-    /// only a master copies.
+    /// Every broker of a group indexes records and saves its progress. Only a master, or a slave
+    /// that acts as master, delivers messages. Only a master copies messages.
     fn step(&self, work: &mut TimerWorkerState) -> Result<NextStep, DueMessageDeliveryError> {
         // Bring the progress up to date with what has happened since the last step.
         let inputs = self.take_inputs(work);
         self.check_index(work)?;
         if inputs.may_have_lost_deliveries {
-            // Return to the confirmed progress, so that later messages are delivered again.
+            // Go back to the last confirmed progress, so that the messages after it are delivered
+            // again.
             work.confirm_up_to(self.store.confirm_offset());
-            self.resume_from(work, work.confirmed_progress.1)?;
+            let (_, confirmed_progress) = work.confirmed_progress;
+            self.resume_from(work, confirmed_progress)?;
         }
         self.follow_peer(work, inputs.peer_progress)?;
-        if let Some(end) = inputs.end_offsets_at_promotion {
-            work.rewind_to(end);
+        if let Some(end_offsets) = inputs.end_offsets_at_promotion {
+            // This broker has become master. Its progress must not lie beyond the end of its own log.
+            work.rewind_to(end_offsets);
         }
 
         let is_delivering = inputs.destination.is_some();
         let is_master = matches!(inputs.destination, Some(DueMessageDestination::OwnLog));
         let starts_delivering = is_delivering && work.destination.is_none();
         if starts_delivering {
-            // Records past the progress may have been indexed without being delivered, even if
-            // they were overdue. Read them again.
+            // While this broker did not deliver, it indexed even the overdue records. Read the
+            // records after the progress again, so that the overdue ones are delivered now.
             self.resume_from(work, work.progress)?;
         }
         work.destination = inputs.destination;
 
-        // `end_delivery` waits for this lock, but may have returned since the inputs were taken.
-        // Check the inbox again under the lock, so that nothing is delivered after that return.
+        // Nothing may be delivered after `end_delivery` has returned. That function clears the
+        // destination in the inbox, and then waits for the delivery lock. It may have run since
+        // `take_inputs`, so check the inbox again while holding the lock.
         let _delivery_guard = is_delivering.then(|| self.delivery_lock.lock());
         if is_delivering && self.inbox.lock().destination.is_none() {
             return Ok(NextStep::Again);
@@ -684,10 +719,11 @@ impl TimerMessageService {
         let expiring_range = inputs.expiring_commit_log_range;
         let now = self.clock.now_ms();
         if is_delivering && now < work.progress.read_time_ms {
-            // The clock is behind the progress. A small gap may be clock skew between members, so
-            // wait it out, and put the expiring range back for the next step. A larger gap is a
-            // clock rollback, which makes every member rebuild its index.
+            // The clock is behind the time that the delivery has already reached. A small gap may
+            // be clock skew between brokers, so wait until the clock has caught up. A larger gap
+            // means that the clock was set back.
             if now + MAX_CLOCK_SKEW_MS >= work.progress.read_time_ms {
+                // This step ends early, so leave the expiring range in the inbox for the next step.
                 let mut inbox = self.inbox.lock();
                 inbox.expiring_commit_log_range =
                     inbox.expiring_commit_log_range.take().or(expiring_range);
@@ -696,46 +732,48 @@ impl TimerMessageService {
             self.handle_clock_rollback(work, now)?;
         }
 
-        // A slot may be delivered only when all its recalls are indexed. Sample the end of the
-        // timer topic and the time, unless an earlier sample is still pending, and index a batch.
-        let queue = self.store.find_queue(TIMER_TOPIC, 0);
+        // A slot (the messages of one due time) may be delivered only when all recalls of its
+        // messages are indexed. To know when that is, take a sample of the timer topic's end offset
+        // and the current time. An earlier sample is kept until the index has reached it.
+        let queue = self.store.find_queue(TIMER_TOPIC, TIMER_QUEUE_ID);
         let (queue_start, queue_end) =
             queue.map_or((0, 0), |queue| (queue.min_offset(), queue.end_offset()));
         let (sampled_end, sampled_at) = *work.queue_end_sample.get_or_insert((queue_end, now));
         let has_unindexed = self.index_arrivals(work, now)?;
 
-        // Once the index has reached the sampled end, it has all recalls up to `sampled_at`, so
-        // deliver the slots up to that time. Until then, the missing records wake this thread as
-        // they arrive.
-        let mut next = NextStep::Idle;
+        // Once the index has reached `sampled_end`, it contains all recalls up to `sampled_at`, so
+        // deliver the slots up to that time. Until then no wakeup has to be scheduled, because each
+        // record that arrives wakes this thread.
+        let mut next_step = NextStep::Idle;
         let has_reached_sample =
             work.indexed_queue_offset.max(queue_start) >= sampled_end.min(queue_end);
         if has_reached_sample {
             work.queue_end_sample = None;
             if let Some(target) = work.destination.clone() {
-                next = self.deliver_due(work, sampled_at.min(now), now, &target)?;
+                next_step = self.deliver_due(work, sampled_at.min(now), now, &target)?;
             }
         }
 
-        // Progress can advance without a delivery that logs it, so report it to the state log
-        // separately, unless the timer topic is unused.
+        // A delivery writes the progress to the state log, but the progress can also advance
+        // without any delivery. So report the progress here too, unless the timer topic has never
+        // been used.
         if is_master && queue_end > 0 {
             self.deliverer
                 .note_progress(&work.progress_for_state_log(work.progress));
         }
 
-        // Only a master copies. A slave that acts for its master never writes to its own log.
+        // Only a master copies messages. A slave that acts as master never writes to its own log.
         let has_copied = is_master && self.copy_expiring(work, expiring_range, has_unindexed)?;
         if has_unindexed || has_copied {
-            next = NextStep::Again;
+            next_step = NextStep::Again;
         }
 
-        // If some progress remains to be saved, run again no later than when that is due.
+        // If some progress remains to be saved, run the next step after `save_delay` at the latest.
         let Some(save_delay) = self.save(work)? else {
-            return Ok(next);
+            return Ok(next_step);
         };
         let save_at = now + i64::try_from(save_delay.as_millis()).unwrap_or(i64::MAX);
-        Ok(match next {
+        Ok(match next_step {
             NextStep::Idle => NextStep::At(save_at),
             NextStep::At(due_at) => NextStep::At(due_at.min(save_at)),
             sooner => sooner,
@@ -896,26 +934,26 @@ impl TimerMessageService {
         }
     }
 
-    /// Empties the index, so that the whole timer topic is read again. `delivered` identifies the
-    /// messages that need not be delivered again.
+    /// Empties the index, so that the whole timer topic is indexed again. The messages that
+    /// `delivered_progress` covers are not delivered again.
     fn rebuild_index(
         &self,
         work: &mut TimerWorkerState,
-        delivered: TimerDeliveryProgress,
+        delivered_progress: TimerDeliveryProgress,
     ) -> Result<(), DueMessageDeliveryError> {
         // The new progress restarts at queue offset 0, so it no longer says which records were
-        // delivered. Keep `delivered` as the peer progress, which indexing also consults, unless
-        // there already is one.
+        // delivered. Indexing also skips the records that `peer_progress` covers, so store
+        // `delivered_progress` there, unless `peer_progress` is already set.
         if work.peer_progress == TimerDeliveryProgress::default() {
-            work.peer_progress = delivered;
+            work.peer_progress = delivered_progress;
         }
         let progress = TimerDeliveryProgress {
             queue_offset: 0,
-            ..delivered
+            ..delivered_progress
         };
 
-        // Save the new progress before clearing the index. Otherwise, after a crash the files would
-        // count records as indexed that the index no longer has.
+        // Save the new progress before clearing the index. Otherwise a crash in between would leave
+        // an empty index, with progress files that claim that records are indexed.
         self.with_index(|index| {
             work.progress_files.sync(&progress)?;
             work.progress_files.save(&progress)?;
@@ -925,7 +963,7 @@ impl TimerMessageService {
 
         work.delivered_end_phy_offset = 0;
         work.last_copy_end_phy_offset = 0;
-        work.confirmed_progress = (0, progress);
+        work.confirmed_progress = (work.delivered_end_phy_offset, progress);
         work.written_progress = progress;
         work.fsynced_progress = progress;
         self.resume_from(work, progress)
@@ -965,10 +1003,10 @@ impl TimerMessageService {
     /// Handles a clock that was set back to before the current progress: moves the progress back to
     /// `now`, and rebuilds the index.
     ///
-    /// Messages that were due before the clock's former time have been delivered, and must not be
-    /// delivered again. Messages sent from now on may be due in that same period, and have to wait.
-    /// The progress tells the two kinds apart by a log position, which it records with the
-    /// rollback.
+    /// The messages that were due between `now` and the clock's former time have been delivered,
+    /// and must not be delivered again. But a message that is sent from now on may be due in the
+    /// same period, and must still be delivered. To tell the two kinds apart, the progress records
+    /// the log position at which the rollback happened.
     fn handle_clock_rollback(
         &self,
         work: &mut TimerWorkerState,
@@ -980,37 +1018,49 @@ impl TimerMessageService {
             "the clock was set back: timer messages wait for the time that it shows"
         );
 
-        // Records that the previous master has handled count as handled here, too.
+        // The previous master's progress may be ahead of this broker's. Treat the records that the
+        // previous master has handled as handled by this broker too.
         let mut progress = work.progress;
         progress.queue_offset = progress.queue_offset.max(work.peer_progress.queue_offset);
 
-        // Records count as sent after the rollback from the first unindexed one on, or from the
-        // confirm offset if all are indexed. Read the confirm offset first, so that a record that
-        // arrives meanwhile lies after it.
+        // The rollback's log position is that of the first unindexed record. If all records are
+        // indexed, it is the confirm offset. Read the confirm offset before the queue, so that a
+        // record that arrives in between lies after the confirm offset.
         let confirm_offset = self.store.confirm_offset();
-        let offset = progress
+        let first_unindexed_offset = progress
             .queue_offset
-            .max(self.store.min_offset(TIMER_TOPIC, 0));
-        let unindexed = self.store.query_consume_queue(TIMER_TOPIC, 0, offset, 1)?;
+            .max(self.store.min_offset(TIMER_TOPIC, TIMER_QUEUE_ID));
+        let max_count = 1;
+        let unindexed = self.store.query_consume_queue(
+            TIMER_TOPIC,
+            TIMER_QUEUE_ID,
+            first_unindexed_offset,
+            max_count,
+        )?;
         let rollback_phy_offset = unindexed
             .first()
             .map_or(confirm_offset, |(position, ..)| position.unsigned_abs());
 
         let precision = self.settings.precision_ms;
-        progress.roll_back_clock(now.div_euclid(precision) * precision, rollback_phy_offset);
+        let current_slot_ms = now.div_euclid(precision) * precision;
+        progress.roll_back_clock(current_slot_ms, rollback_phy_offset);
+
+        // While the index is rebuilt, `peer_progress` says which records are already delivered.
         work.peer_progress = progress;
         self.rebuild_index(work, progress)
     }
 
-    /// Reads one batch of new records from the timer topic into the index. If this broker delivers,
-    /// messages whose slot has already passed are delivered immediately instead. Returns whether
-    /// more records remain.
+    /// Reads one batch of new records from the timer topic into the index. Returns whether more
+    /// records remain.
+    ///
+    /// A record is overdue if its due time has already been processed. If this broker is the one
+    /// that delivers timer messages, it delivers overdue records at once instead of indexing them.
     fn index_arrivals(
         &self,
         work: &mut TimerWorkerState,
         now: i64,
     ) -> Result<bool, DueMessageDeliveryError> {
-        let Some(queue) = self.store.find_queue(TIMER_TOPIC, 0) else {
+        let Some(queue) = self.store.find_queue(TIMER_TOPIC, TIMER_QUEUE_ID) else {
             return Ok(false);
         };
         let min_offset = queue.min_offset();
@@ -1028,12 +1078,16 @@ impl TimerMessageService {
 
         let mut bytes = Vec::new();
         let ranges = self.store.read_records(&locations, &mut bytes)?;
-        let records = ranges.into_iter().map(|range| Some(&bytes[range?]));
+        // A record is `None` if it is gone from the log.
+        let records = ranges
+            .into_iter()
+            .map(|range| range.map(|range| &bytes[range]));
         let arrivals = work.classify_arrivals(records, start_offset);
         let overdue_messages = self.restore_overdue(&arrivals.overdue, now)?;
 
-        // Advance the progress past the batch. A broker that does not deliver stops at the master's
-        // offset, because the master may not have handled the later records yet.
+        // Advance the progress past the batch. A broker that does not deliver has no `destination`.
+        // Its progress must not pass the master's progress (`peer_progress`), because the master
+        // may not have handled the later records yet.
         let end_offset = start_offset + i64::try_from(locations.len()).unwrap_or(0);
         let queue_offset = match work.destination {
             Some(_) => end_offset,
@@ -1056,7 +1110,8 @@ impl TimerMessageService {
         work.indexed_queue_offset = end_offset;
         work.last_indexed_record = Some((end_offset - 1, last_position));
 
-        // The progress is confirmed once both the batch and its deliveries are visible.
+        // The new progress counts as confirmed once the log is visible to consumers up to the end
+        // of both the batch and the delivered messages.
         work.advance(
             delivered_end.max(last_position + u64::from(last_size)),
             progress,
@@ -1078,7 +1133,9 @@ impl TimerMessageService {
             return Ok(());
         }
 
-        let entries = self.store.query_consume_queue(TIMER_TOPIC, 0, offset, 1)?;
+        let entries = self
+            .store
+            .query_consume_queue(TIMER_TOPIC, TIMER_QUEUE_ID, offset, 1)?;
         let current_position = entries
             .first()
             .map(|(position, ..)| position.unsigned_abs());
@@ -1093,9 +1150,12 @@ impl TimerMessageService {
     /// The log positions and sizes of one batch of visible records in the timer topic, from
     /// `start_offset` on.
     fn visible_batch(&self, start_offset: i64) -> Result<Vec<(u64, u32)>, ReadError> {
-        let entries =
-            self.store
-                .query_consume_queue(TIMER_TOPIC, 0, start_offset, BATCH_MESSAGES)?;
+        let entries = self.store.query_consume_queue(
+            TIMER_TOPIC,
+            TIMER_QUEUE_ID,
+            start_offset,
+            BATCH_MESSAGES,
+        )?;
 
         // A record is in its queue a moment before it is visible. Its arrival will wake this
         // thread.
@@ -1164,11 +1224,11 @@ impl TimerMessageService {
         Ok(false)
     }
 
-    /// Delivers one batch of the messages that are due by `complete_until`, the time up to which
-    /// the index has all recalls.
+    /// Delivers one batch of the messages that are due by `complete_until`. The index must contain
+    /// all recalls that were sent up to that time.
     ///
-    /// Returns `Again` after a batch. If no slot is due, returns when the next one will be, or
-    /// `Idle` if the index is empty.
+    /// Returns `Again` after delivering a batch. If nothing is due, returns the time at which the
+    /// next messages are due, or `Idle` if the index is empty.
     fn deliver_due(
         &self,
         work: &mut TimerWorkerState,
@@ -1178,7 +1238,8 @@ impl TimerMessageService {
     ) -> Result<NextStep, DueMessageDeliveryError> {
         let precision = self.settings.precision_ms;
 
-        // A slot is delivered when the next one begins, so no message is early.
+        // A slot holds the messages that are due within one interval of `precision` ms. The slot is
+        // delivered only when that interval has ended, so that no message is early.
         let latest_slot_ms = complete_until - precision;
 
         // Continue with a partly delivered slot, or else take the next due slot from the index.
@@ -1195,24 +1256,27 @@ impl TimerMessageService {
         };
 
         if let Err(error) = self.read_cancellations(&mut slot) {
-            // The slot has left the index, so keep it for the retry.
+            // `take_due` has removed the slot from the index, so keep the slot here for the next
+            // attempt.
             work.current_slot = Some(slot);
             return Err(error.into());
         }
 
-        // The new progress points at the first message after the batch, or else at the next slot.
-        let count = batch_len(
+        // Choose the batch, and compute the progress after it. That progress points at the slot's
+        // next message, or at the start of the next slot if the batch completes this slot.
+        let batch_count = batch_len(
             slot.entries[slot.delivered_count..]
                 .iter()
                 .map(|entry| entry.size),
         );
         let (read_time_ms, delivered_phy_offset) =
-            match slot.entries.get(slot.delivered_count + count) {
-                Some(next) => (slot.due_ms, next.phy_offset),
+            match slot.entries.get(slot.delivered_count + batch_count) {
+                Some(next_entry) => (slot.due_ms, next_entry.phy_offset),
                 None => (slot.due_ms + precision, 0),
             };
 
-        // Never move the progress back, even for a slot that lies before it.
+        // The slot may be older than the current progress. The progress must not move back in that
+        // case.
         let progress = if read_time_ms >= work.progress.read_time_ms {
             TimerDeliveryProgress {
                 read_time_ms,
@@ -1226,14 +1290,14 @@ impl TimerMessageService {
         // Deliver the batch. Keep an unfinished slot for the next step, even if the delivery fails.
         let result = self.deliver_batch(
             &slot,
-            count,
+            batch_count,
             now,
             &work.progress_for_state_log(progress),
             target,
         );
-        if let Ok(end) = result {
-            slot.delivered_count += count;
-            work.advance(end, progress);
+        if let Ok(deliveries_end) = result {
+            slot.delivered_count += batch_count;
+            work.advance(deliveries_end, progress);
         }
         if slot.delivered_count < slot.entries.len() {
             work.current_slot = Some(slot);
@@ -1278,11 +1342,12 @@ impl TimerMessageService {
         }
     }
 
-    /// Delivers the next `count` messages of a slot, except those that are cancelled or gone from
-    /// the log. `progress` must already include them.
+    /// Delivers the next `count` messages of `slot` to `target`. Skips messages that are cancelled
+    /// or gone from the log. `progress` is the delivery progress after this batch, and is logged
+    /// together with the messages.
     ///
-    /// Returns the log position at which the last message ends, or 0 if none was stored in this
-    /// broker's log.
+    /// Returns the log position at which the last delivered message ends, or 0 if no message was
+    /// stored in this broker's log.
     fn deliver_batch(
         &self,
         slot: &DueSlot,
@@ -1301,7 +1366,8 @@ impl TimerMessageService {
         let slot_ms = slot.due_ms.to_string();
         for range in ranges {
             let record = range.and_then(|range| MessageRecordView::parse(&bytes[range]).ok());
-            // If the log was truncated after indexing, another record may be at this position.
+            // If the log was truncated after the message was indexed, another record may now be at
+            // the message's position.
             let belongs_to_slot = |record: &MessageRecordView<'_>| {
                 record.topic == TIMER_TOPIC.as_bytes()
                     && record.property(TIMER_OUT_MS) == Some(slot_ms.as_bytes())
@@ -1310,7 +1376,8 @@ impl TimerMessageService {
                 Some(record) if !slot.cancellations.covers(record.properties) => {
                     due_messages.extend(self.restore(record, now)?)
                 }
-                // The message was recalled, or superseded by a copy.
+                // The message is cancelled: its producer recalled it, or a later copy in the timer
+                // topic replaces it.
                 Some(_) => {}
                 None => missing_count += 1,
             }
@@ -1379,8 +1446,11 @@ impl TimerMessageService {
         Ok(())
     }
 
-    /// Copies one batch of the messages that [`Self::plan_copies`] has queued. The copies go to the
-    /// end of the timer topic, where they wait in place of the originals.
+    /// Copies one batch of timer messages out of a segment that retention wants to delete.
+    /// [`Self::plan_copies`] has queued these messages in `work.entries_to_copy`.
+    ///
+    /// The copies are appended to the timer topic, and are later delivered instead of the
+    /// originals.
     fn copy_batch(&self, work: &mut TimerWorkerState) -> Result<(), DueMessageDeliveryError> {
         // Messages that were delivered since they were queued need no copy.
         let progress = work.progress;
@@ -1407,15 +1477,17 @@ impl TimerMessageService {
             let properties = Cow::Owned(self.properties_for_copy(&record, *position));
             copies.push(DueMessageDeliverer::message(
                 TIMER_TOPIC,
-                0,
+                TIMER_QUEUE_ID,
                 record,
                 properties,
             ));
         }
 
-        let end = self.deliverer.store(&copies, None)?;
+        // Copying delivers nothing, so there is no progress to log with the copies.
+        let progress_to_log = None;
+        let copies_end = self.deliverer.store(&copies, progress_to_log)?;
         work.entries_to_copy.drain(..count);
-        work.last_copy_end_phy_offset = work.last_copy_end_phy_offset.max(end);
+        work.last_copy_end_phy_offset = work.last_copy_end_phy_offset.max(copies_end);
         Ok(())
     }
 
@@ -1440,11 +1512,12 @@ impl TimerMessageService {
         properties
     }
 
-    /// Writes the confirmed progress to its file, and syncs it to disk at most once per
-    /// [`SYNC_INTERVAL`].
+    /// Writes the confirmed progress to its file, and syncs the file at most once per
+    /// [`SYNC_INTERVAL`]. Progress is confirmed once the messages that it counts as delivered are
+    /// visible to consumers.
     ///
-    /// Returns the delay after which to call this again, or `None` if all progress is confirmed and
-    /// synced.
+    /// Returns the delay after which this function must be called again, or `None` if all progress
+    /// is confirmed and synced.
     fn save(
         &self,
         work: &mut TimerWorkerState,
@@ -1459,24 +1532,26 @@ impl TimerMessageService {
             *self.progress.lock() = confirmed;
         }
 
-        // If there is nothing to sync, come back only for progress that still awaits confirmation.
+        // If all confirmed progress is synced, another call is needed only for unconfirmed progress.
         if confirmed == work.fsynced_progress {
-            return Ok((!work.unconfirmed_progress.is_empty()).then_some(PROGRESS_POLL_INTERVAL));
+            let has_unconfirmed_progress = !work.unconfirmed_progress.is_empty();
+            return Ok(has_unconfirmed_progress.then_some(PROGRESS_POLL_INTERVAL));
         }
         let since_sync = self.clock.monotonic().saturating_sub(work.fsynced_at);
         if since_sync < SYNC_INTERVAL {
             return Ok(Some(SYNC_INTERVAL - since_sync));
         }
 
-        // Sync the progress only after the deliveries that it covers are flushed. The pending
-        // checkpoint stays fixed meanwhile, so that the flush can catch up with it.
-        let (end, progress) = *work
+        // Progress may be synced only after its delivered messages are flushed. Under steady
+        // traffic, the newest messages are never flushed yet. So remember the current progress in
+        // `pending_checkpoint`, and sync that progress once the flush has reached `deliveries_end`.
+        let (deliveries_end, progress_to_sync) = *work
             .pending_checkpoint
             .get_or_insert(work.confirmed_progress);
-        if self.store.flushed_offset() < end {
+        if self.store.flushed_offset() < deliveries_end {
             self.store.request_flush();
         } else {
-            self.sync(work, progress)?;
+            self.sync(work, progress_to_sync)?;
         }
         Ok(Some(PROGRESS_POLL_INTERVAL))
     }
@@ -1519,15 +1594,15 @@ impl TimerMessageService {
         Ok(())
     }
 
-    /// Writes the files of upstream's timer wheel, so that Apache's broker can continue from
-    /// `progress` with this store. Writes nothing if the store has never had timer messages or a
-    /// timer wheel.
+    /// Writes the files of Apache's timer wheel, so that Apache's broker can take over this store
+    /// and continue from `progress`. Writes nothing if the store has neither timer messages nor a
+    /// timer wheel from an earlier run.
     fn write_for_upstream(
         &self,
         work: &mut TimerWorkerState,
         progress: &TimerDeliveryProgress,
     ) -> std::io::Result<()> {
-        let max_offset = self.store.max_offset(TIMER_TOPIC, 0);
+        let max_offset = self.store.max_offset(TIMER_TOPIC, TIMER_QUEUE_ID);
         if max_offset == 0 && work.apache_wheel_files.checkpoint()?.is_none() {
             return Ok(());
         }
@@ -1535,8 +1610,11 @@ impl TimerMessageService {
         // Finds the log position and size of the record at a queue offset of the timer topic. The
         // result is `None` if that record is deleted or does not exist yet.
         let location_at = |offset| -> Result<_, ReadError> {
-            let min_offset = self.store.min_offset(TIMER_TOPIC, 0);
-            let entries = self.store.query_consume_queue(TIMER_TOPIC, 0, offset, 1)?;
+            let min_offset = self.store.min_offset(TIMER_TOPIC, TIMER_QUEUE_ID);
+            let max_count = 1;
+            let entries =
+                self.store
+                    .query_consume_queue(TIMER_TOPIC, TIMER_QUEUE_ID, offset, max_count)?;
             if offset < min_offset {
                 return Ok(None);
             }
@@ -1545,8 +1623,8 @@ impl TimerMessageService {
                 .map(|(position, size, _)| (position.unsigned_abs(), size.unsigned_abs())))
         };
 
-        // The wheel covers the records before `progress.queue_offset`. Apache's broker reads the
-        // later ones from the timer topic itself.
+        // The wheel covers the timer topic's records before `progress.queue_offset`. Apache's
+        // broker reads the later records directly from the timer topic.
         let hand_over = TimerHandOver {
             now_ms: self.clock.now_ms(),
             precision_ms: self.settings.precision_ms,
@@ -1562,8 +1640,9 @@ impl TimerMessageService {
             return Ok(());
         };
 
-        // Store the new checkpoint with this broker's progress, so that the next start can tell
-        // whether Apache's broker has used the store in between.
+        // Writing the wheel produces a checkpoint. Save a copy of that checkpoint with this
+        // broker's progress. If the wheel has a different checkpoint at the next start, Apache's
+        // broker has used the store in between.
         let checkpoint = work.apache_wheel_files.write(index, progress, &hand_over)?;
         work.progress_files
             .save_with_checkpoint(&checkpoint, progress)
@@ -1770,9 +1849,11 @@ impl TimerWorkerState {
         }
     }
 
-    /// Splits the timer topic's `records`, which begin at queue offset `start_offset`, into those
-    /// that wait in the index and those that are overdue. Records that are already delivered are
-    /// skipped. A `None` in `records` stands for a record that is gone from the log.
+    /// Splits new records of the timer topic into those that must wait in the index, and those that
+    /// are overdue and must be delivered at once. Records that are already delivered are skipped.
+    ///
+    /// `records` begins at the queue offset `start_offset`. An element is `None` if its record is
+    /// gone from the log.
     fn classify_arrivals<'a>(
         &self,
         records: impl Iterator<Item = Option<&'a [u8]>>,
@@ -1782,9 +1863,11 @@ impl TimerWorkerState {
         let mut missing_count = 0;
 
         for (record, offset) in records.zip(start_offset..) {
-            let parsed =
-                record.and_then(|bytes| Some((bytes, TimerIndexEntry::from_record(bytes)?)));
-            let Some((bytes, (entry, replaced))) = parsed else {
+            let Some(bytes) = record else {
+                missing_count += 1;
+                continue;
+            };
+            let Some((entry, replacement_marker)) = TimerIndexEntry::from_record(bytes) else {
                 missing_count += 1;
                 continue;
             };
@@ -1792,10 +1875,13 @@ impl TimerWorkerState {
                 continue;
             }
 
-            // A broker that does not deliver indexes every record, even if its slot has passed.
-            if self.destination.is_none() || entry.due_ms >= self.progress.read_time_ms {
-                // A copy comes with a second entry, which marks its original as replaced.
-                arrivals.waiting.extend(replaced);
+            // Only the broker that delivers has a destination. Any other broker indexes every record, even
+            // an overdue one.
+            let is_overdue = entry.due_ms < self.progress.read_time_ms;
+            if self.destination.is_none() || !is_overdue {
+                // The record may be a copy of a timer message from an expiring segment. The marker then
+                // tells the index that the copy replaces the earlier message.
+                arrivals.waiting.extend(replacement_marker);
                 arrivals.waiting.push(entry);
             } else {
                 arrivals.overdue.push((entry.kind, bytes));

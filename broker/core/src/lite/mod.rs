@@ -461,10 +461,11 @@ impl TableInner {
         Some(())
     }
 
-    /// Applies a row to the table: gives each of the row's lite topics the row's state for its
-    /// client. Adds the client if it is missing.
+    /// Applies a state log row to the table. A row names a client, some lite topics, and the new
+    /// state of the client's subscriptions to those topics. Adds the client if it is missing.
     ///
-    /// The result only allows the use of `?` on lookups, which all succeed in a consistent table.
+    /// Callers can ignore the result. It is an `Option` only so that lookups can use `?`, and all
+    /// these lookups succeed in a consistent table.
     fn apply(&mut self, row: &LiteSubscriptionRow) -> Option<()> {
         let key = row.key();
         self.insert_client(key);
@@ -476,7 +477,7 @@ impl TableInner {
         let client = group.clients.get_mut(key.client_id)?;
 
         for name in &row.lite_topics {
-            // All clients share one allocation of the name.
+            // Reuse the group's copy of the name, so that all clients share one allocation.
             let name: Arc<str> = match group.client_ids_by_lite_topic.get_key_value(name.as_str()) {
                 Some((shared_name, _)) => Arc::clone(shared_name),
                 None => name.as_str().into(),
@@ -484,27 +485,29 @@ impl TableInner {
 
             // Update the client's evicted topics.
             if row.state == LiteSubscriberStatus::Evicted {
-                self.eviction_count += usize::from(client.evicted_topics.insert(Arc::clone(&name)));
-            } else {
-                self.eviction_count -= usize::from(client.evicted_topics.remove(&name));
+                if client.evicted_topics.insert(Arc::clone(&name)) {
+                    self.eviction_count += 1;
+                }
+            } else if client.evicted_topics.remove(&name) {
+                self.eviction_count -= 1;
             }
 
-            // Update the client's subscriptions, together with its ready list and the group's index
-            // of subscribers. A newly subscribed topic may already have messages, so it starts as
-            // ready.
+            // Update the client's subscriptions, the client's list of topics that are ready to be
+            // popped, and the group's index of subscribers. A newly subscribed topic may already
+            // have messages, so it starts as ready.
             if row.state == LiteSubscriberStatus::Subscribed {
                 if client.subscribed_topics.insert(Arc::clone(&name)) {
                     self.subscription_count += 1;
                     client.ready.insert(&name);
-                    let ids = group.client_ids_by_lite_topic.entry(name).or_default();
-                    ids.push(Arc::clone(&client_id));
+                    let subscriber_ids = group.client_ids_by_lite_topic.entry(name).or_default();
+                    subscriber_ids.push(Arc::clone(&client_id));
                 }
             } else if client.subscribed_topics.remove(&name) {
                 self.subscription_count -= 1;
                 client.ready.remove(&name);
-                let ids = group.client_ids_by_lite_topic.get_mut(&name)?;
-                ids.retain(|other| *other != client_id);
-                if ids.is_empty() {
+                let subscriber_ids = group.client_ids_by_lite_topic.get_mut(&name)?;
+                subscriber_ids.retain(|other| *other != client_id);
+                if subscriber_ids.is_empty() {
                     group.client_ids_by_lite_topic.remove(&name);
                 }
             }
@@ -546,12 +549,14 @@ impl TableInner {
         }
     }
 
-    /// Plans a subscription change without applying it. Returns the rows to apply and their
-    /// outcome, or fails if the change would exceed a quota.
+    /// Plans a change of a client's subscriptions without applying it. Returns the state log rows
+    /// that describe the change, and the outcome that the change will have. Fails if the change
+    /// would exceed a quota.
     ///
-    /// A partial `action` adds or removes the lite topics in `names`. `CompleteAdd` makes `names`
-    /// the client's complete set, and `CompleteRemove` ends all its subscriptions. `is_owner`
-    /// returns whether a lite topic belongs to this broker group.
+    /// `PartialAdd` and `PartialRemove` add or remove the lite topics in `names`. `CompleteAdd`
+    /// replaces the client's subscriptions with `names`, and `CompleteRemove` ends all of them.
+    ///
+    /// `is_owner` returns whether a lite topic belongs to this broker group.
     fn plan(
         &self,
         key: LiteClientKey<'_>,
@@ -580,10 +585,12 @@ impl TableInner {
             ..LiteSubscriptionOutcome::default()
         };
 
-        // Then add the new subscriptions. In an exclusive group, a partial add takes each topic
-        // over from its other subscribers. A complete set evicts nobody, because it does not show
-        // which client subscribed last. But it may list a topic whose eviction notice the client
-        // has missed.
+        // Then add the new subscriptions. In an exclusive consumer group, a lite topic has only one
+        // subscriber, so `PartialAdd` evicts the topic's other subscribers.
+        //
+        // `CompleteAdd` evicts nobody, because a complete list does not show which client
+        // subscribed last. But the list may still have a topic from which this client was evicted,
+        // if the client has missed the eviction notice.
         let evicts_others = action == PartialAdd && rules.is_exclusive;
         let may_have_missed_evictions = action == CompleteAdd && rules.is_exclusive;
         let group = self.group(key.parent_topic, key.group);
@@ -597,8 +604,8 @@ impl TableInner {
             };
 
             // The client still lists a topic from which it was evicted, so repeat the notice
-            // instead of subscribing. Only the broker group that owns the topic does this, because
-            // the others may have missed that the client has subscribed again.
+            // instead of subscribing. Only the broker group that owns the topic repeats the notice.
+            // Another broker group may have missed that the client has since subscribed again.
             if may_have_missed_evictions && client.evicted_topics.contains(name) && is_owner(name) {
                 outcome
                     .evictions
@@ -613,14 +620,15 @@ impl TableInner {
             if evicts_others && let Some(group) = group {
                 let subscribers = group.subscriber_ids(name).iter().map(|id| &**id);
                 for client_id in subscribers.filter(|id| *id != key.client_id) {
-                    // Remember the eviction, so that its notice can be repeated. The broker quota
-                    // also limits the remembered evictions; beyond it, the subscription simply
-                    // ends.
+                    // The state `Evicted` remembers the eviction, so that its notice can be
+                    // repeated. The broker quota also limits the number of remembered evictions. If
+                    // there is no room, the subscription gets the state `Ended` instead.
                     let has_room = self.eviction_count + takeover_count < rules.broker_quota;
                     let state = if has_room { Evicted } else { Ended };
                     let other_key = LiteClientKey { client_id, ..key };
                     rows.extend(LiteSubscriptionRow::for_topics(other_key, state, [name]));
 
+                    // The connection id 0 means that the connection is unknown.
                     let connection_id = group
                         .clients
                         .get(client_id)
@@ -646,8 +654,9 @@ impl TableInner {
         Ok((rows, outcome))
     }
 
-    /// Checks the quotas for a change that gives `client` a net `client_growth` more subscriptions,
-    /// and takes `takeover_count` subscriptions away from other clients.
+    /// Checks the quotas for a change of the subscriptions of `client`. `client_growth` is the net
+    /// number of subscriptions that the client gains. `takeover_count` is the number of
+    /// subscriptions that other clients lose to this client.
     ///
     /// Only growth is rejected, so clients keep their subscriptions when a quota is lowered.
     fn check_growth(
@@ -671,6 +680,8 @@ impl TableInner {
             return Err(LiteQuotaExceeded::Broker(rules.broker_quota));
         }
 
+        // An authenticated user may hold only a share of the broker quota that the other users
+        // leave free.
         if let Some(user) = rules.user {
             let user_subscriptions = self.usage_by_user.subscriptions(user);
             let other_subscriptions = self.subscription_count.saturating_sub(user_subscriptions);
@@ -720,9 +731,12 @@ impl LiteSubscriptionTable {
     /// The client then receives no messages until [`Self::resume`] is called, so that the caller
     /// can move its offsets first.
     ///
-    /// Eviction notices go to `connection` from now on, unless it is 0. `is_owner` returns whether
-    /// a lite topic belongs to this broker group. That matters because other broker groups may miss
-    /// changes to that topic's subscriptions.
+    /// From now on, the client's eviction notices go to `connection_id`. The id 0 keeps the
+    /// client's previous connection.
+    ///
+    /// `is_owner` returns whether a lite topic belongs to this broker group. Only the owning group
+    /// is sure to see every change to a topic's subscriptions, so only that group repeats eviction
+    /// notices.
     ///
     /// # Errors
     ///
@@ -734,13 +748,14 @@ impl LiteSubscriptionTable {
         names: &BTreeSet<String>,
         rules: LiteSubscriptionRules<'_>,
         is_owner: impl Fn(&str) -> bool,
-        connection: u64,
+        connection_id: u64,
     ) -> Result<LiteSubscriptionOutcome, LiteQuotaExceeded> {
         self.update(|table| {
             table.check_room(key, rules.user)?;
 
-            // Update an existing client first: its subscriptions must be charged to the user before
-            // `plan` checks the user's share, and even a rejected change keeps it from expiring.
+            // If the client already exists, update it before planning. Its subscriptions must be
+            // charged to its user before `plan` checks the user's share of the quota. Its access
+            // time is renewed here, so that even a rejected change keeps the client from expiring.
             table.set_user(key, rules.user);
             if let Some(client) = table.client_mut(key) {
                 client.last_access_at = self.clock.monotonic();
@@ -757,12 +772,12 @@ impl LiteSubscriptionTable {
             if let Some(client) = table.client_mut(key) {
                 client.last_access_at = self.clock.monotonic();
                 client.pending_offset_change_count += 1;
-                if connection != 0 {
-                    client.connection_id = connection;
+                if connection_id != 0 {
+                    client.connection_id = connection_id;
                 }
 
-                // A repeated eviction notice is for this client itself, and was planned with its
-                // old connection. Send it to the current one.
+                // `plan` may have repeated an eviction notice for this client itself. That notice
+                // has the client's old connection, so redirect it to the current connection.
                 for notice in &mut outcome.evictions {
                     if *notice.client_id == *key.client_id {
                         notice.connection_id = client.connection_id;
@@ -862,8 +877,8 @@ impl LiteSubscriptionTable {
         }
     }
 
-    /// Marks all lite topics of the selected clients as ready, wakes their pops, and restarts their
-    /// expiry time.
+    /// For each client that `is_selected` accepts, marks all the client's lite topics as ready,
+    /// wakes the client's waiting pops, and postpones the client's expiry.
     pub fn mark_all_ready(
         &self,
         is_selected: impl Fn(LiteClientKey<'_>) -> bool,
@@ -887,8 +902,8 @@ impl LiteSubscriptionTable {
                         client.ready.insert(name);
                     }
 
-                    // A wildcard group has no subscriptions that list its topics. Let its next pop
-                    // scan for the topics with messages again.
+                    // The clients of a wildcard group have no `subscribed_topics` to mark. Instead,
+                    // make the group's next pop scan again for lite topics that have messages.
                     if let Some(wildcard) = &mut group_state.wildcard_ready_topics {
                         wildcard.has_begun_initial_scan = false;
                     }
@@ -900,12 +915,14 @@ impl LiteSubscriptionTable {
         }
     }
 
-    /// Records the start of a client's pop. Returns whether the client's wildcard group still needs
-    /// its initial scan, in which case the caller should call [`Self::begin_scan`].
+    /// Records the start of a client's pop. Returns true if the client's group is a wildcard group
+    /// that has not yet scanned for lite topics with messages. The caller should then call
+    /// [`Self::begin_scan`].
     ///
-    /// `is_wildcard` says whether the group consumes all lite topics of the parent topic. `attempt`
-    /// is the pop's attempt id. A repeated id means that the client did not receive the previous
-    /// response, so the lite topics of that response become ready again.
+    /// `is_wildcard` says whether the group consumes all lite topics of the parent topic.
+    ///
+    /// If `attempt_id` is the same as in the client's previous pop, the client did not receive the
+    /// previous response. The lite topics of that response then become ready again.
     ///
     /// # Errors
     ///
@@ -915,8 +932,8 @@ impl LiteSubscriptionTable {
         key: LiteClientKey<'_>,
         user: Option<&str>,
         is_wildcard: bool,
-        attempt: &str,
-        connection: u64,
+        attempt_id: &str,
+        connection_id: u64,
     ) -> Result<bool, LiteQuotaExceeded> {
         self.update(|table| {
             // A wildcard client never subscribes, so its first pop adds it to the table.
@@ -931,14 +948,17 @@ impl LiteSubscriptionTable {
             };
             if let Some(client) = group.clients.get_mut(key.client_id) {
                 client.last_access_at = self.clock.monotonic();
+
+                // The id 0 means that the client's connection is not known yet.
                 if client.connection_id == 0 {
-                    client.connection_id = connection;
+                    client.connection_id = connection_id;
                 }
-                client.mark_repeated_attempt_ready(attempt, is_wildcard);
+                client.mark_repeated_attempt_ready(attempt_id, is_wildcard);
             }
 
-            // Only a wildcard group has a shared ready list. Drop or create it, in case the group's
-            // kind has changed.
+            // Only a wildcard group has `wildcard_ready_topics`, which all its clients share. The
+            // group may have become a wildcard group or stopped being one, so create or drop that
+            // list as needed.
             if !is_wildcard {
                 group.wildcard_ready_topics = None;
                 return Ok(false);

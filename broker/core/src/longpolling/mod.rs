@@ -197,10 +197,11 @@ impl PullRequestHoldService {
         self.len() == 0
     }
 
-    /// Suspends a pull until its deadline, and returns `None`.
+    /// Suspends a pull until a matching message arrives or `deadline` passes. Returns `None` if the
+    /// pull was suspended.
     ///
-    /// If its queue has received new messages in the meantime, or its connection has closed, the
-    /// pull is not suspended but returned to the caller.
+    /// If the pull's queue has received new messages since it was read, or if the connection has
+    /// closed, the pull is not suspended. The request is then handed back as `Some(request)`.
     pub fn hold(
         &self,
         connection: &Arc<Connection>,
@@ -219,8 +220,9 @@ impl PullRequestHoldService {
             return Some(request);
         }
 
-        // The indexes keep the entries of removed pulls. Rebuild them once these stale entries
-        // outnumber the waiting pulls by more than `MAX_STALE_ENTRIES`.
+        // Removing a pull leaves stale entries in the table's indexes. Compact the indexes once
+        // these entries outnumber the waiting pulls by more than `MAX_STALE_ENTRIES`.
+        // `insert_count` includes the waiting pulls too, hence the factor 2.
         if table.indexes.insert_count > 2 * self.len() + MAX_STALE_ENTRIES {
             table.compact();
         }
@@ -236,32 +238,35 @@ impl PullRequestHoldService {
         });
         drop(table);
 
-        // The timer task sleeps until the previously earliest deadline, so it must be woken.
+        // The task that expires pulls sleeps until the earliest deadline that it knows. Wake that
+        // task if this pull's deadline is earlier.
         if is_earliest_deadline {
             self.earlier_deadline_added.notify_one();
         }
         None
     }
 
-    /// Removes and returns the pulls for which a dispatched batch has matching messages. Also wakes
-    /// the matching pops.
+    /// Removes and returns the suspended pulls that match one of the newly arrived messages. Also
+    /// wakes the waiting pops that match.
     ///
-    /// Pulls that keep waiting advance past the messages that do not match, so that they need not
-    /// scan them when a matching message finally arrives.
+    /// A pull that keeps waiting advances its offset past the messages that do not match. So it
+    /// need not scan those messages when a matching one finally arrives.
     pub fn take_matching(
         &self,
         store: &MessageStore,
         arrivals: &[DispatchedMessage],
     ) -> Vec<SuspendedPull> {
         let mut woken_pulls = Vec::new();
-        // The ends of the queues have already advanced. Pairs with the fence in `hold`: if a new
-        // pull is not counted here yet, `hold` will see these messages.
+
+        // The queues' max offsets already include `arrivals`. This fence pairs with the fence in
+        // `hold`: either the count below includes a new pull, or `hold` sees the new max offsets.
         fence(Ordering::SeqCst);
         let suspended_count = self.suspended_count.load(Ordering::Relaxed);
         if suspended_count == 0 {
             return woken_pulls;
         }
 
+        // A waiting pull adds 1 to the count, and a waiting pop adds `POP_COUNT_UNIT`.
         let has_waiting_pops = suspended_count >= POP_COUNT_UNIT;
         if has_waiting_pops {
             self.wake_pops_for_messages(store, arrivals);
@@ -274,7 +279,8 @@ impl PullRequestHoldService {
                 continue;
             };
 
-            // Rotate through the list once, so that the remaining pulls stay sorted by id.
+            // Take each pull from the front, and put it back at the end if it keeps waiting. This
+            // keeps the waiting pulls in their order.
             for _ in 0..pulls.len() {
                 let Some(mut pull) = pulls.pop_front() else {
                     break;

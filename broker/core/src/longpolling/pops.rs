@@ -135,10 +135,11 @@ impl Drop for SuspendedPopGuard<'_> {
 }
 
 impl PullRequestHoldService {
-    /// Registers a waiting pop, or returns `None` if too many pops are waiting.
+    /// Registers a pop request that will wait for messages. Returns `None` if too many pops are
+    /// already waiting.
     ///
-    /// The caller must look for messages *after* this call, and only then wait on the guard. That
-    /// way, a message is either found or causes a wake-up.
+    /// The caller must look for messages *after* this call, and only then wait on the returned
+    /// guard. That way, each new message is either found by the caller or wakes the caller up.
     pub fn register_pop(&self, criteria: SuspendedPopCriteria) -> Option<SuspendedPopGuard<'_>> {
         let mut table = self.pops.0.lock();
         let is_group_full = table
@@ -169,10 +170,13 @@ impl PullRequestHoldService {
         group_pops.insert(id, Arc::clone(&pop));
         drop(table);
 
+        // `suspended_count` counts both waiting pulls and waiting pops. Pops are counted in its
+        // upper half.
         self.suspended_count
             .fetch_add(POP_COUNT_UNIT, Ordering::Relaxed);
-        // Pairs with the fence in `take_matching`: either that method sees the new count, or the
-        // caller's search sees the new messages.
+        // This fence pairs with the fence in `take_matching`, which runs when messages arrive.
+        // Either `take_matching` sees the increased count, or the caller sees the new messages when
+        // it looks for them.
         fence(Ordering::SeqCst);
         Some(SuspendedPopGuard { service: self, pop })
     }

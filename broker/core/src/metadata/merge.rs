@@ -17,19 +17,20 @@ pub const NO_OFFSET: i64 = -1;
 /// Merges a master's offsets into a slave's `local` offsets, for one group on one topic. Returns
 /// the offsets that the slave keeps.
 ///
-/// - `commit_bases` lists the queues whose offset was committed to this slave. Each has a *base*:
-///   the master's offset that the slave last knew. This function updates the bases, and removes
-///   those that are no longer needed.
+/// - `commit_bases` has an entry for each queue whose offset was committed to this slave. The
+///   entry's value is the *base*: the master's offset as this slave last knew it. This function
+///   updates the bases, and removes those that are no longer needed.
 /// - `master` has the master's current offsets.
-/// - `previous_master` has those of the master's previous response. It is `None` for the first
-///   response after the master was unreachable, so that no change can be detected.
+/// - `previous_master` has the offsets of the master's previous response. It is `None` for the
+///   first response after the master was unreachable. In that case, the master's offsets count as
+///   unchanged.
 ///
 /// An offset that was committed to this slave is kept until the master has reached it, or until the
 /// offset is reset or deleted on the master.
 ///
-/// Any other offset is a copy. If the master's offset has changed, it is copied again, even if it
-/// is lower now. Otherwise the higher offset is kept, because a killed master may have lost the
-/// offsets of its last seconds.
+/// Any other local offset is a copy of the master's offset. If the master's offset has changed, it
+/// is copied again, even if it is lower now. Otherwise the higher of the two offsets is kept,
+/// because a killed master may have lost the commits of its last seconds.
 pub fn from_master(
     local: &OffsetsByQueue,
     commit_bases: &mut OffsetsByQueue,
@@ -45,18 +46,19 @@ pub fn from_master(
             previous_master.is_some_and(|previous| previous.get(&queue).copied() != master_offset);
 
         let offset = match (local_offset, commit_bases.get(&queue).copied()) {
-            // A commit to this slave. It still stands if the master's offset is unchanged or has
-            // advanced past the base. Any other change is a reset or a deletion.
+            // The local offset was committed to this slave. The commit still stands if the master's
+            // offset is unchanged or has advanced past the base. Any other change on the master is
+            // a reset or a deletion.
             (Some(local_offset), Some(base))
                 if !has_master_changed || master_offset > Some(base) =>
             {
                 Some(resolve_slave_commit(local_offset, base, master_offset))
             }
-            // An earlier copy of the master's offset, which the master may have lost since.
+            // The local offset is a copy. It can be higher if the master has lost commits.
             (Some(local_offset), None) if !has_master_changed => {
                 master_offset.map(|offset| offset.max(local_offset))
             }
-            // The master's offset has changed, or the slave has none.
+            // The master's offset has changed, or the slave has no offset.
             _ => master_offset,
         };
 
@@ -128,27 +130,30 @@ pub fn returning_master_offsets(
     }
 }
 
-/// Merges the offsets that a slave has only copied from the master into `master_table`.
+/// Merges a slave's copied offsets into `master_table`. These are the offsets that the slave got
+/// from the master, as opposed to those that consumers committed to the slave.
 ///
-/// A slave's table with a newer version replaces the master's offsets, and one with an older
-/// version is ignored. With equal versions, the higher offset wins. `master_version` is `None` if
-/// the master's table was rebuilt from the state log, which makes it newer than any copy.
+/// The versions of the two tables decide. If the slave's version is newer, the slave's offsets win.
+/// If it is older, they are ignored. With equal versions, the higher offset wins.
+///
+/// `master_version` is `None` if the master's table was rebuilt from the state log, which makes
+/// that table newer than any copy.
 fn merge_copied_offsets(
     master_table: &mut ConsumerOffsetTable,
     master_version: Option<i64>,
     slave: &ConsumerOffsetSerializeWrapper,
 ) {
-    // A stock slave does not report which offsets were committed to it. Treat its version as equal,
-    // so that its higher offsets are kept.
-    let is_stock_slave = slave.slave_commit_table.is_none();
-    let version_order = if is_stock_slave {
+    // A slave that runs Apache's broker does not report which offsets were committed to it. Treat
+    // its version as equal to the master's, so that its higher offsets are kept.
+    let is_apache_slave = slave.slave_commit_table.is_none();
+    let slave_version_order = if is_apache_slave {
         Ordering::Equal
     } else {
         master_version.map_or(Ordering::Less, |version| {
             version_counter(slave).cmp(&version)
         })
     };
-    if version_order == Ordering::Less {
+    if slave_version_order == Ordering::Less {
         return;
     }
 
@@ -160,7 +165,7 @@ fn merge_copied_offsets(
             }
             let master_offsets = master_table.entry(key.clone()).or_default();
             let offset = master_offsets.entry(queue).or_insert(slave_offset);
-            if version_order == Ordering::Greater || slave_offset > *offset {
+            if slave_version_order == Ordering::Greater || slave_offset > *offset {
                 *offset = slave_offset;
             }
         }

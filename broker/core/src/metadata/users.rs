@@ -166,27 +166,27 @@ pub struct AclUserManager {
 }
 
 impl AclUserManager {
-    /// Reads the users from the file at `path`. `is_logged` says whether the state log stores the
-    /// users and their passwords, too.
+    /// Reads the users from the file at `path`. `is_in_state_log` says whether the users and their
+    /// passwords are also stored in the state log.
     pub fn load(
         path: PathBuf,
         settings: AuthSettings,
-        is_logged: bool,
+        is_in_state_log: bool,
         config_writer: Arc<ConfigFileWriter>,
         clock: Arc<dyn Clock>,
-        unlogged: Arc<UnloggedMetadataChanges>,
+        changes_pending_state_log: Arc<UnloggedMetadataChanges>,
     ) -> Result<Self, config_file::ConfigFileError> {
         let file: UsersFile = config_file::read(&path)?.unwrap_or_default();
-        let mut stored = file.table;
+        let mut stored_table = file.table;
 
-        // A file from a backup has no passwords. Give it a low version, so that the complete table
-        // from the state log replaces it. The passwords of the configured super users are known
-        // already, so fill them in.
+        // A file that was restored from a backup has no passwords. Give its user table a low
+        // version, so that the complete table from the state log replaces it. Until then, fill in
+        // the passwords of the super users, which the configuration provides.
         let is_from_backup = file.password_location == PasswordLocation::Log;
         if is_from_backup {
-            stored.data_version.counter = RESTORED_VERSION;
+            stored_table.data_version.counter = RESTORED_VERSION;
             for super_user in &settings.super_users {
-                let mut users = stored.users.iter_mut();
+                let mut users = stored_table.users.iter_mut();
                 if let Some(user) = users.find(|user| user.username == super_user.username) {
                     user.password.clone_from(&super_user.password);
                 }
@@ -197,14 +197,14 @@ impl AclUserManager {
             path,
             config_writer,
             clock,
-            changes_pending_state_log: unlogged,
+            changes_pending_state_log,
             configured_super_users: CompiledAclUserTable::of(
                 DataVersion::default(),
                 settings.super_users.clone(),
             )
             .accounts,
             settings,
-            password_location: if is_logged {
+            password_location: if is_in_state_log {
                 PasswordLocation::FileAndLog
             } else {
                 PasswordLocation::File
@@ -215,21 +215,27 @@ impl AclUserManager {
             denial_counters: AclDenialCounters::default(),
         };
 
-        // Rewrite the file if it names the wrong password location. A file from a backup is left
-        // alone, so that it stays marked as lacking its passwords.
-        let is_outdated = !stored.users.is_empty()
+        // The file records where the passwords are stored. Rewrite the file if that location has
+        // changed. Do not rewrite a file from a backup, because it must stay marked as lacking its
+        // passwords.
+        let has_wrong_password_location = !stored_table.users.is_empty()
             && !is_from_backup
             && file.password_location != manager.password_location;
-        manager.publish(CompiledAclUserTable::of(stored.data_version, stored.users));
-        if is_outdated {
+        manager.publish(CompiledAclUserTable::of(
+            stored_table.data_version,
+            stored_table.users,
+        ));
+        if has_wrong_password_location {
             manager.save();
         }
         Ok(manager)
     }
 
-    /// Authenticates and authorizes a request with the code `request_code`. `is_signed` verifies
-    /// its signature, and `required_permissions` computes the permissions that it needs. Each is
-    /// called only if the decision depends on it.
+    /// Authenticates and authorizes a request with the code `request_code`.
+    ///
+    /// `is_signed` verifies the request's signature with a given key. `required_permissions`
+    /// computes the permissions that the request needs. Each closure is called only if the decision
+    /// depends on its result.
     pub fn authorize<'a>(
         &self,
         request_code: i32,
@@ -245,8 +251,8 @@ impl AclUserManager {
             ..
         } = &self.settings;
 
-        // Permissions belong to a user. So a request that needs one is authenticated even if its
-        // code is exempt from authentication.
+        // Permissions can only be checked for a known user. So a request that needs a permission is
+        // authenticated even if its code is exempt from authentication.
         let needs_permission =
             *authorization_enabled && !authorization_exempt_codes.contains(&request_code);
         if !needs_permission && authentication_exempt_codes.contains(&request_code) {

@@ -129,8 +129,8 @@ pub struct BrokerNodeInitParams {
 }
 
 impl BrokerNode {
-    /// Creates the node in the phase `Starting`.
-    pub fn new(parts: BrokerNodeInitParams) -> Self {
+    /// Creates the broker's node, in the lifecycle phase `Starting`.
+    pub fn new(params: BrokerNodeInitParams) -> Self {
         let BrokerNodeInitParams {
             settings,
             clock,
@@ -141,13 +141,13 @@ impl BrokerNode {
             acl,
             listen_address,
             ha_port,
-        } = parts;
+        } = params;
 
         let raw_config = &settings.raw_config;
         let store_host = SocketAddr::new(settings.advertised_ip, listen_address.port());
 
         // A positive `memoryBudgetBytes` sets the budget. Otherwise the budget is derived from the
-        // process's memory limit, if it has one.
+        // process's memory limit. Without a limit, the default applies.
         let memory = match (
             usize::try_from(raw_config.memory_budget_bytes),
             settings.memory_limit_bytes,

@@ -25,7 +25,8 @@ use super::role::ReplicationMode;
 use crate::access::users::{AclUser, AclUserType};
 
 impl BrokerSettings {
-    /// Validates `config`, including combinations of values, and derives the other settings.
+    /// Validates `config`, including combinations of values, and builds the broker's settings from
+    /// it.
     pub fn new(mut config: BrokerConfig) -> Result<Self, ConfigError> {
         check_switches(&config)?;
         normalize_identity(&mut config)?;
@@ -55,7 +56,7 @@ impl BrokerSettings {
             );
         };
 
-        // The port of the VIP channel is `listenPort` - 2.
+        // The VIP channel listens on `listenPort` minus 2, which must be a valid port.
         if matches!(config.listen_port, 1 | 2) {
             return refuse(
                 "listenPort",
@@ -65,6 +66,7 @@ impl BrokerSettings {
         }
 
         let host_for_clients = parse_host("brokerIP1", &config.broker_ip1)?;
+        // `brokerIP2` is only validated here.
         parse_host("brokerIP2", &config.broker_ip2)?;
 
         // Stored messages and message ids need an IP address. If `brokerIP1` is a host name, the
@@ -83,7 +85,8 @@ impl BrokerSettings {
         let store_root: PathBuf = config.store_path_root_dir.clone().into();
         check_store_paths(&config)?;
 
-        // `check_ranges` has skipped the keys that are clamped to their range instead of rejected.
+        // For some keys, a value outside the range is not an error, so `check_ranges` has skipped
+        // them. Clamp these values to their ranges.
         config.clamp();
 
         let (credentials, authentication) = auth_settings(&config)?;
@@ -235,8 +238,8 @@ fn check_switches(config: &BrokerConfig) -> Result<(), ConfigError> {
 /// Makes the broker id consistent with the role, and validates the cluster and broker names.
 fn normalize_identity(config: &mut BrokerConfig) -> Result<(), ConfigError> {
     match config.broker_role {
-        // The election decides the role and the id. A slave is promoted when its master fails, so
-        // it never has to act for the master.
+        // In controller mode, an election decides the role and the id. When the master fails, a
+        // slave is promoted, so no slave needs to act as a stand-in for the master.
         _ if config.enable_controller_mode => config.enable_slave_acting_master = false,
         BrokerRole::Slave if config.broker_id <= 0 => {
             return refuse(
@@ -302,8 +305,8 @@ fn check_store_paths(config: &BrokerConfig) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Returns the credentials with which this broker calls other brokers, and the super users and
-/// exempt request codes that the configuration names.
+/// Reads the authentication keys of `config`. Returns the credentials with which this broker calls
+/// other brokers, and the settings with which it checks incoming requests.
 fn auth_settings(
     config: &BrokerConfig,
 ) -> Result<(Option<Arc<Credentials>>, AuthSettings), ConfigError> {
@@ -316,7 +319,8 @@ fn auth_settings(
         &config.inner_client_authentication_credentials,
     )?;
 
-    // Other brokers sign their requests with the same credentials, so these are super users, too.
+    // Other brokers sign their requests with the inner client credentials, or with the alternate
+    // ones. So the users of both credentials are super users, in addition to the initial user.
     let mut super_users = Vec::from_iter(parse_initial_user(config)?);
     super_users.extend(
         credentials
@@ -392,7 +396,8 @@ fn parse_request_codes(key: &'static str, text: &str) -> Result<Vec<i32>, Config
     codes.or_else(|_| refuse(key, text, "expected request codes such as `30,31`"))
 }
 
-/// Reads the keys of a dledger group. Returns `None` unless `enableDLegerCommitLog` is set.
+/// Reads the configuration keys that make this broker a member of a DLedger group. Returns `None`
+/// unless `enableDLegerCommitLog` is set.
 fn dledger_config(config: &BrokerConfig) -> Result<Option<DLedgerConfig>, ConfigError> {
     if !config.enable_dleger_commit_log {
         return Ok(None);
@@ -409,10 +414,11 @@ fn dledger_config(config: &BrokerConfig) -> Result<Option<DLedgerConfig>, Config
 
     // The member listens on the port of its own entry in `dLegerPeers`.
     let peers = parse_dledger_peers(&config.d_leger_peers)?;
-    let Some(port) = peers
-        .get(&self_id)
-        .and_then(|address| address.rsplit_once(':')?.1.parse::<u16>().ok())
-    else {
+    let port_of = |address: &str| {
+        let (_host, port) = address.rsplit_once(':')?;
+        port.parse::<u16>().ok()
+    };
+    let Some(port) = peers.get(&self_id).and_then(|address| port_of(address)) else {
         let reason = format!("{self_name} (dLegerSelfId) is not among them");
         return refuse("dLegerPeers", &config.d_leger_peers, reason);
     };
@@ -722,13 +728,16 @@ impl BrokerSettings {
             .with_port(port)
     }
 
-    /// Resolves the host name in `brokerIP1`, or else in `advertisedHost`, and stores the result in
-    /// [`Self::advertised_ip`]. Does nothing if there is no such name. Retries for a while, because
-    /// the DNS name of a new Kubernetes Service may not exist yet.
+    /// Resolves the broker's host name, and stores the address in [`Self::advertised_ip`].
+    ///
+    /// The name comes from `brokerIP1`, or from `advertisedHost` if `brokerIP1` is not set. Does
+    /// nothing if `brokerIP1` is an IP address, or if neither key is set. A failed lookup is
+    /// retried for a while, because the DNS name of a new Kubernetes Service may not exist yet.
     ///
     /// # Errors
     ///
-    /// If `advertisedHost` cannot be resolved in time. For `brokerIP1`, that only causes a warning.
+    /// If `advertisedHost` cannot be resolved in time. An unresolved `brokerIP1` only causes a
+    /// warning.
     pub async fn resolve_advertised(&mut self) -> Result<(), ConfigError> {
         let (name, timeout) = match &self.host_for_clients {
             Some(AdvertisedHost::Ip(_)) => return Ok(()),
@@ -741,10 +750,10 @@ impl BrokerSettings {
         };
 
         let resolver = HostResolver::from_env();
-        let address = format!("{name}:{}", self.raw_config.listen_port);
+        let host_and_port = format!("{name}:{}", self.raw_config.listen_port);
         let deadline = Instant::now() + timeout;
         loop {
-            match resolver.lookup(&address).await {
+            match resolver.lookup(&host_and_port).await {
                 Ok(addresses) if !addresses.is_empty() => {
                     // A name may have both IPv4 and IPv6 addresses. Clients can connect only with
                     // the address family on which the broker listens.
@@ -760,8 +769,8 @@ impl BrokerSettings {
                 Err(error) if Instant::now() >= deadline => {
                     let is_name_from_broker_ip1 = self.host_for_clients.is_some();
                     if is_name_from_broker_ip1 {
-                        // This is not fatal: clients are given the name, and may be able to resolve
-                        // it.
+                        // This is not fatal: clients are given the host name, and may be able to
+                        // resolve it themselves.
                         tracing::warn!(
                             "brokerIP1={name} cannot be resolved here ({error}): message ids carry {} instead",
                             self.advertised_ip

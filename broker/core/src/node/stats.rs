@@ -84,10 +84,11 @@ impl StatsItem {
         self.value.load(Relaxed)
     }
 
-    /// Stores the samples that are due. Returns whether the item is in use, which means that its
-    /// value has changed within the last day.
+    /// Adds the item's current counters to each window (minute, hour, day) in which a sample is
+    /// due. Returns whether the item is in use, which means that its value has changed within the
+    /// last day.
     fn store_samples(&self, now_ms: i64) -> bool {
-        let now = StatsSample {
+        let sample = StatsSample {
             at_ms: now_ms,
             value: self.value.load(Relaxed),
             times: self.times.load(Relaxed),
@@ -95,13 +96,13 @@ impl StatsItem {
 
         let mut history = self.history.lock();
 
-        // Track the age of the item and its last change. A time of 0 means that this is the first
-        // call.
+        // Track when sampling began and when the value last changed. Both times are 0 before the
+        // first call.
         if history.began_at_ms == 0 {
             history.began_at_ms = now_ms;
         }
-        if now.value != history.last_value || history.changed_at_ms == 0 {
-            history.last_value = now.value;
+        if sample.value != history.last_value || history.changed_at_ms == 0 {
+            history.last_value = sample.value;
             history.changed_at_ms = now_ms;
         }
 
@@ -113,14 +114,14 @@ impl StatsItem {
             changed_at_ms,
             ..
         } = &mut *history;
-        MINUTE.push(minute_samples, now);
+        MINUTE.push(minute_samples, sample);
 
-        // A longer window gets its first sample only after a full sample interval. Until then,
-        // tools fall back to the shorter window. A first sample that covered only a few seconds
-        // would hide the later traffic.
+        // The hour and day windows get their first sample only after a full sample interval,
+        // because a sample that covered only a few seconds would hide the later traffic. While a
+        // window is empty, admin tools fall back to the next shorter window.
         for (samples, window) in [(hour_samples, HOUR), (day_samples, DAY)] {
             if now_ms - *began_at_ms >= window.sample_interval_ms {
-                window.push(samples, now);
+                window.push(samples, sample);
             }
         }
 
@@ -413,34 +414,36 @@ impl BrokerStatsManager {
         self.sample_totals(now_ms);
         self.roll_over_at_midnight(day);
 
-        // Items are sampled less often than the totals: at the interval of their shortest window.
+        // The totals are sampled on every tick. The items are sampled only at the interval of their
+        // shortest window.
         if now_ms - self.items_sampled_at_ms.load(Relaxed) < MINUTE.sample_interval_ms {
             return;
         }
         self.items_sampled_at_ms.store(now_ms, Relaxed);
 
-        // Copy the references, so that the table is not locked while the items are sampled.
-        let item_handles: Vec<(&'static str, Box<str>, Arc<StatsItem>)> = {
+        // Clone the items' `Arc`s, so that the table is not locked while the items are sampled.
+        let items_to_sample: Vec<(&'static str, Box<str>, Arc<StatsItem>)> = {
             let items = self.items.read();
             items
                 .iter()
-                .flat_map(|(name, keys)| {
-                    keys.iter()
-                        .map(|(key, item)| (*name, key.clone(), Arc::clone(item)))
+                .flat_map(|(stats_name, items_by_key)| {
+                    items_by_key
+                        .iter()
+                        .map(|(stats_key, item)| (*stats_name, stats_key.clone(), Arc::clone(item)))
                 })
                 .collect()
         };
 
-        for (name, key, item) in item_handles {
+        for (stats_name, stats_key, item) in items_to_sample {
             let is_used = item.store_samples(now_ms);
-            // Delete an unused item only if nobody has a handle to it, because updates through that
-            // handle would be lost. Without handles there are two references: the table's and this
-            // loop's.
+            // Delete an unused item only if no other code holds an `Arc` to it, because updates
+            // through that `Arc` would be lost. The table holds one `Arc`, and this loop holds a
+            // second.
             if !is_used && Arc::strong_count(&item) == 2 {
                 self.items
                     .write()
-                    .get_mut(name)
-                    .and_then(|keys| keys.remove(&key));
+                    .get_mut(stats_name)
+                    .and_then(|items_by_key| items_by_key.remove(&stats_key));
             }
         }
     }

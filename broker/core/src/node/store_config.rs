@@ -7,9 +7,9 @@ use store::StoreConfig;
 
 use crate::node::settings::BrokerSettings;
 
-/// Derives the store's configuration from `raw`, the current values of the broker's keys. A number
-/// that does not fit the store's type is replaced by the store's default, and a negative duration
-/// by zero.
+/// Derives the store's configuration from `settings` and from `raw`, which has the current values
+/// of the broker's configuration keys. A number that does not fit the type of the store's field is
+/// replaced by the store's default. A negative duration is replaced by zero.
 pub fn store_config(settings: &BrokerSettings, raw: &BrokerConfig) -> StoreConfig {
     fn ms(value: i32) -> Duration {
         Duration::from_millis(u64::try_from(value).unwrap_or(0))
@@ -92,6 +92,7 @@ pub fn store_config(settings: &BrokerSettings, raw: &BrokerConfig) -> StoreConfi
             .iter()
             .map(|d| i64::try_from(d.as_millis()).unwrap_or(i64::MAX))
             .collect(),
+        // Retention must delete nothing until the broker has called `set_deletion_guard`.
         requires_deletion_guard: true,
         ..defaults
     }

@@ -101,18 +101,21 @@ impl FromStr for ReceiptHandle {
             _ => return Err(InvalidReceiptHandle),
         };
         let broker_name = parts.next().ok_or(InvalidReceiptHandle)?.into();
-        let id = parse_next(parts)?;
+        let queue_id = parse_next(parts)?;
+        let queue_offset = parse_next(parts)?;
+        let lite_topic = parts.next().and_then(|part| part.strip_prefix('$'));
 
         Ok(Self {
             batch,
             invisible_ms,
             revive_queue_id,
-            queue: PopQueueId { topic_kind, id },
+            queue: PopQueueId {
+                topic_kind,
+                id: queue_id,
+            },
             broker_name,
-            queue_offset: parse_next(parts)?,
-            lite_topic: parts
-                .next()
-                .and_then(|last| Some(last.strip_prefix('$')?.into())),
+            queue_offset,
+            lite_topic: lite_topic.map(Into::into),
         })
     }
 }

@@ -370,9 +370,12 @@ impl PopLeaseTable {
         *generation
     }
 
-    /// Installs leases that were loaded from the log. `generation` is the result of the
-    /// [`Self::invalidate`] that preceded the load. Returns false, and installs nothing, if the
-    /// table was invalidated again or queues were removed since then.
+    /// Replaces the table of leases with the leases that `loader` has read from the log, and
+    /// returns true.
+    ///
+    /// `generation` is the value that [`Self::invalidate`] returned before the load began. If the
+    /// table has been invalidated again since then, or queues have been removed, the loaded leases
+    /// are outdated. Then nothing is replaced, and the result is false.
     ///
     /// A *holder* is a consumer whose leases the broker renews automatically. No lease was renewed
     /// while there was no master, so the leases of holders are extended to at least `held_until`.
@@ -420,9 +423,9 @@ impl PopLeaseTable {
             topics.insert(topic, Arc::new(topic_leases));
         }
 
-        // A pop that arrived during the load may have created an entry in the old table, and may
-        // still refer to it. Close those entries, so that the pop cannot lock them and add leases
-        // that the new table would not have.
+        // A pop that arrived during the load may still refer to an entry of the old table. Close
+        // all old entries, so that such a pop cannot add leases to them. The new table would lack
+        // those leases.
         let old_table = std::mem::replace(&mut *self.table.write(), new_table);
         for topic_leases in old_table.values().flat_map(BTreeMap::values) {
             topic_leases.lease_queues.lock().is_closed = true;

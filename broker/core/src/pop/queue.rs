@@ -57,24 +57,23 @@ pub struct OrderedPopBatchInfo {
 }
 
 impl LeasedPopBatch {
-    /// Creates a batch of the messages at these offsets, which must be ascending. Returns `None` if
-    /// there are no offsets or more than [`MAX_BATCH`], or if their distances do not fit into 32
-    /// bits.
+    /// Creates a batch of the messages at these offsets, which must be ascending.
+    ///
+    /// Returns `None` if there are no offsets, if there are more than [`MAX_BATCH`], or if an
+    /// offset's difference from the first offset does not fit into 32 bits.
     pub fn new(
         offsets: &[i64],
         invisible_until_ms: i64,
         order: Option<OrderedPopBatchInfo>,
     ) -> Option<Self> {
         let first_offset = *offsets.first()?;
-        let distances: Box<[u32]> = offsets
+        let offset_diffs: Box<[u32]> = offsets
             .iter()
             .map(|offset| u32::try_from(offset - first_offset).ok())
             .collect::<Option<_>>()?;
-        let is_consecutive = (0..)
-            .zip(&distances)
-            .all(|(index, distance)| index == *distance);
+        let is_consecutive = (0..).zip(&offset_diffs).all(|(index, diff)| index == *diff);
 
-        // Set one bit for each message. A full batch is a special case, because its shift would
+        // Set one bit for each message. A full batch is a special case, because `1 << 32` would
         // overflow.
         let unacked_bits = match offsets.len() {
             MAX_BATCH => u32::MAX,
@@ -85,10 +84,11 @@ impl LeasedPopBatch {
         Some(Self {
             invisible_until_ms,
             unacked_bits,
+            // Consecutive offsets follow from the first offset, so their differences are not stored.
             offset_diffs: if is_consecutive {
                 Box::default()
             } else {
-                distances
+                offset_diffs
             },
             ordered_pop_info: order.map(Box::new),
             auto_renew_consumer: None,
@@ -306,12 +306,13 @@ impl QueuePopLeases {
         })
     }
 
-    /// Makes a message's lease expire at `until`. The message moves into a batch of its own with
-    /// this `pop_time`, so the old batch id is no longer valid for it.
+    /// Returns the changes that make the lease of the message at `offset` expire at `until`.
     ///
-    /// Returns the new batch id and two changes: one releases the message from the old batch, and
-    /// the other leases it in the new one. Returns `None` if the message is not on lease in the
-    /// batch `id`.
+    /// The message moves from the batch `id` into a new batch of its own, whose id is derived from
+    /// `pop_time`. The result holds the new batch id and two changes. The first change releases the
+    /// message from the old batch, and the second leases the message in the new batch.
+    ///
+    /// Returns `None` if the batch `id` holds no lease on the message.
     pub fn extend(
         &self,
         id: PopBatchId,
@@ -319,25 +320,26 @@ impl QueuePopLeases {
         (pop_time, until): (i64, i64),
     ) -> Option<(PopBatchId, [PopLeaseChange; 2])> {
         let batch = self.batches.get(&id)?;
-        let bit = batch.bit_of_offset(id.start_offset, offset)?;
+        let bit_index = batch.bit_of_offset(id.start_offset, offset)?;
 
         // An ordered message keeps its attempt id and its redelivery count.
-        let order = batch
-            .ordered_pop_info
-            .as_deref()
-            .map(|order| OrderedPopBatchInfo {
-                attempt_id: order.attempt_id.clone(),
-                reconsume_times: Box::new([batch.redelivery_count(bit)]),
-            });
+        let ordered_pop_info =
+            batch
+                .ordered_pop_info
+                .as_deref()
+                .map(|ordered_pop_info| OrderedPopBatchInfo {
+                    attempt_id: ordered_pop_info.attempt_id.clone(),
+                    reconsume_times: Box::new([batch.redelivery_count(bit_index)]),
+                });
 
         let released = PopLeaseChange::Released {
             id,
-            messages: 1 << bit,
+            messages: 1 << bit_index,
         };
         let new_id = self.unused_batch_id(offset, pop_time);
         let leased = PopLeaseChange::Leased {
             id: new_id,
-            batch: LeasedPopBatch::new(&[offset], until, order)?,
+            batch: LeasedPopBatch::new(&[offset], until, ordered_pop_info)?,
             next: self.next_pop_offset,
         };
         Some((new_id, [released, leased]))
@@ -415,10 +417,11 @@ impl QueuePopLeases {
 
     /// Decides which messages a consumer that reads in order gets next.
     ///
-    /// The consumer gets new messages only when all earlier ones are acknowledged. Unacknowledged
-    /// messages are redelivered when all their leases have expired. Before that, they are given
-    /// only to a consumer that repeats a pop with the same `attempt_id`, because it has missed the
-    /// response.
+    /// The consumer gets new messages only when all earlier messages are acknowledged.
+    /// Unacknowledged messages are redelivered once all their leases have expired.
+    ///
+    /// While a lease lasts, the queue is blocked, with one exception: a consumer that has missed a
+    /// response repeats its pop with the same `attempt_id`, and gets the same messages again.
     pub fn next_ordered(&self, attempt_id: &str, now: i64) -> OrderedPopDecision {
         if self.batches.is_empty() {
             return OrderedPopDecision::Next(self.next_pop_offset);
@@ -433,14 +436,17 @@ impl QueuePopLeases {
             return OrderedPopDecision::Blocked;
         }
 
-        // Redeliver the oldest unacknowledged messages. Their redelivery count stays the same if
-        // the consumer only repeats its pop while the lease lasts, or has suspended them.
+        // Redeliver the oldest unacknowledged messages, each as `(offset, redelivery count)`.
         let mut messages: Vec<(i64, u16)> = self
             .batches
             .iter()
             .flat_map(|(id, batch)| {
                 let messages = batch.unacked_messages(id.start_offset);
-                let increment = u16::from(!has_unexpired_lease && !batch.skips_reconsume_increment);
+
+                // The count grows only after the leases have expired, and not for a repeated pop. It
+                // also stays the same if the consumer has suspended the batch.
+                let counts_as_redelivery = !has_unexpired_lease && !batch.skips_reconsume_increment;
+                let increment = u16::from(counts_as_redelivery);
                 messages.map(move |(bit, offset)| {
                     (
                         offset,
@@ -479,20 +485,21 @@ impl QueuePopLeases {
     /// Collects the messages whose lease has expired, by batch. Stops after the batch that brings
     /// the total to `max_messages`.
     ///
-    /// Ordered batches are not collected, because they are redelivered from their own queue. Their
-    /// expiry only sets [`ExpiredPopLeases::unblocks_ordered_queue`].
+    /// Ordered batches are not collected, because their messages are redelivered from the original
+    /// queue and not through the retry topic. An expired ordered batch only sets
+    /// [`ExpiredPopLeases::unblocks_ordered_queue`].
     pub fn collect_expired(&mut self, now: i64, max_messages: usize) -> ExpiredPopLeases {
         let mut expired = ExpiredPopLeases::default();
         let mut message_count = 0;
         let mut expired_ordered_entries = Vec::new();
 
         for entry in &self.batches_by_expiry {
-            let (until, id) = *entry;
-            if until > now || message_count >= max_messages {
+            let (expires_at, batch_id) = *entry;
+            if expires_at > now || message_count >= max_messages {
                 break;
             }
 
-            let Some(batch) = self.batches.get(&id) else {
+            let Some(batch) = self.batches.get(&batch_id) else {
                 continue;
             };
             if batch.ordered_pop_info.is_some() {
@@ -500,16 +507,16 @@ impl QueuePopLeases {
                 continue;
             }
 
-            let messages: Vec<i64> = batch
-                .unacked_messages(id.start_offset)
+            let unacked_offsets: Vec<i64> = batch
+                .unacked_messages(batch_id.start_offset)
                 .map(|(_, offset)| offset)
                 .collect();
-            message_count += messages.len();
-            expired.batches.push((id, messages));
+            message_count += unacked_offsets.len();
+            expired.batches.push((batch_id, unacked_offsets));
         }
 
-        // An ordered batch stays in `batches` until it is redelivered. Remove its expiry time, so
-        // that the next call does not report it again.
+        // An expired ordered batch stays in `batches` until it is redelivered. Remove it only from
+        // `batches_by_expiry`, so that the next call does not report the batch again.
         expired.unblocks_ordered_queue = !expired_ordered_entries.is_empty();
         for entry in expired_ordered_entries {
             self.batches_by_expiry.remove(&entry);

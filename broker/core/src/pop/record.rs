@@ -125,8 +125,8 @@ impl PopLeaseRecordEncoder {
         }
     }
 
-    /// Encodes the kind and the fields of [`PopLeaseChange::Leased`], in the layout that the
-    /// [module documentation](self) gives.
+    /// Encodes a [`PopLeaseChange::Leased`]: its kind byte, followed by its fields. The [module
+    /// documentation](self) gives the layout.
     #[inline]
     fn put_leased(&mut self, id: PopBatchId, batch: &LeasedPopBatch, next: i64) {
         let flags = (u8::from(batch.ordered_pop_info.is_some()) * flag::ORDERED)
@@ -139,21 +139,23 @@ impl PopLeaseRecordEncoder {
         self.put(&next.to_be_bytes());
 
         self.body.push(length_byte(batch.offset_diffs.len()));
-        for distance in &batch.offset_diffs {
-            self.put(&distance.to_be_bytes());
+        for offset_diff in &batch.offset_diffs {
+            self.put(&offset_diff.to_be_bytes());
         }
 
-        if let Some(order) = &batch.ordered_pop_info {
-            self.body.push(length_byte(order.reconsume_times.len()));
-            for repeats in &order.reconsume_times {
-                self.put(&repeats.to_be_bytes());
+        if let Some(ordered_info) = &batch.ordered_pop_info {
+            self.body
+                .push(length_byte(ordered_info.reconsume_times.len()));
+            for reconsume_count in &ordered_info.reconsume_times {
+                self.put(&reconsume_count.to_be_bytes());
             }
 
-            // An attempt id of more than 255 bytes is stored as empty. After a reload, its consumer
-            // therefore cannot repeat the pop, and has to wait until the lease expires.
-            let attempt_id_length = u8::try_from(order.attempt_id.len()).unwrap_or(0);
+            // An ordered consumer can repeat a pop by sending the same attempt id. An attempt id of
+            // more than 255 bytes is stored as empty. So after the leases have been reloaded from
+            // the log, its consumer cannot repeat the pop, and has to wait until the lease expires.
+            let attempt_id_length = u8::try_from(ordered_info.attempt_id.len()).unwrap_or(0);
             self.body.push(attempt_id_length);
-            self.put(&order.attempt_id.as_bytes()[..attempt_id_length.into()]);
+            self.put(&ordered_info.attempt_id.as_bytes()[..attempt_id_length.into()]);
         }
 
         if let Some(holder) = batch.auto_renew_consumer {
@@ -191,8 +193,8 @@ fn length_byte(entries: usize) -> u8 {
     entries as u8
 }
 
-/// Calls `visit` with the entries of a record, in their order. The [module documentation](self)
-/// gives the layout.
+/// Decodes the body of a lease record, and calls `visit` with each of its entries in order. The
+/// [module documentation](self) gives the layout.
 ///
 /// # Errors
 ///
@@ -206,7 +208,8 @@ pub fn read<'a>(
         return Err(MalformedPopLeaseRecord);
     }
 
-    // A change with `SAME_NAMES` reuses the group and the topic of the previous change.
+    // An entry of the type `SAME_NAMES` has no names of its own. It reuses the group and the topic
+    // of the previous change.
     let mut group = "";
     let mut topic = "";
     while !fields.0.is_empty() {
@@ -226,7 +229,7 @@ pub fn read<'a>(
             2 => PopSourceTopicKind::RetryV2,
             _ => return Err(MalformedPopLeaseRecord),
         };
-        let id = i32::from_be_bytes(fields.array()?);
+        let queue_id = i32::from_be_bytes(fields.array()?);
         let change = match fields.byte()? {
             kind::RESTARTED => PopLeaseChange::Restarted {
                 next: fields.long()?,
@@ -242,7 +245,10 @@ pub fn read<'a>(
         visit(PopLeaseRecordEntry::Change {
             group,
             topic,
-            queue: PopQueueId { topic_kind, id },
+            queue: PopQueueId {
+                topic_kind,
+                id: queue_id,
+            },
             change,
         });
     }
@@ -299,8 +305,8 @@ impl<'a> PopLeaseRecordReader<'a> {
         (0..count).map(|_| entry(self)).collect()
     }
 
-    /// Reads the fields of [`PopLeaseChange::Leased`] that follow the kind byte. The flags say
-    /// which of the optional fields are present.
+    /// Reads the fields of a [`PopLeaseChange::Leased`], whose kind byte has already been read. The
+    /// first field holds flags, which say which of the optional fields are present.
     fn leased_change(&mut self) -> Result<PopLeaseChange, MalformedPopLeaseRecord> {
         let flags = self.byte()?;
         let id = self.batch_id()?;
@@ -309,10 +315,10 @@ impl<'a> PopLeaseRecordReader<'a> {
         let next = self.long()?;
         let offset_diffs = self.list(|fields| fields.array().map(u32::from_be_bytes))?;
 
-        let order = if flags & flag::ORDERED != 0 {
+        let ordered_info = if flags & flag::ORDERED != 0 {
             let reconsume_times = self.list(|fields| fields.array().map(u16::from_be_bytes))?;
-            let length = self.byte()?;
-            let attempt_id = self.text(length.into())?.into();
+            let attempt_id_length = self.byte()?;
+            let attempt_id = self.text(attempt_id_length.into())?.into();
             Some(Box::new(OrderedPopBatchInfo {
                 attempt_id,
                 reconsume_times,
@@ -330,8 +336,8 @@ impl<'a> PopLeaseRecordReader<'a> {
             None
         };
 
-        // Reject values that the encoder never writes. The start offset is limited, because adding
-        // a distance to an offset near `i64::MAX` would overflow.
+        // Reject values that the encoder never writes. The start offset has an upper limit, so that
+        // adding one of the `offset_diffs` to it cannot overflow.
         let is_offset_valid = (0..=i64::MAX / 2).contains(&id.start_offset);
         let has_unknown_flags = flags & !flag::ALL != 0;
         let is_empty_batch = unacked_bits == 0;
@@ -343,7 +349,7 @@ impl<'a> PopLeaseRecordReader<'a> {
             invisible_until_ms,
             unacked_bits,
             offset_diffs,
-            ordered_pop_info: order,
+            ordered_pop_info: ordered_info,
             auto_renew_consumer: holder,
             skips_reconsume_increment: flags & flag::SUSPENDED != 0,
         };

@@ -269,16 +269,17 @@ impl<'a> RequestQuotaLimiters<'a> {
         }
     }
 
-    /// Takes a connection permit from each quota that limits connections, unless the connection
-    /// already has one. If a quota rejects the connection, the permits taken by this call are
-    /// released.
+    /// Takes a connection permit from each quota (of the user, topic and group) that limits
+    /// connections. A quota is skipped if the connection already holds one of its permits. If a
+    /// quota rejects the connection, the permits taken by this call are released.
     #[inline]
     pub fn admit_connection(
         self,
         connection_permits: &ConnectionQuotaPermits,
     ) -> Result<(), QuotaExceeded> {
         let connection_limit = |limiter: Option<&'a QuotaLimiter>| {
-            Some((limiter?, limiter?.quota.get(QuotaKind::Connections)?))
+            let limiter = limiter?;
+            Some((limiter, limiter.quota.get(QuotaKind::Connections)?))
         };
         let limits = [
             connection_limit(self.user),
@@ -289,11 +290,11 @@ impl<'a> RequestQuotaLimiters<'a> {
             return Ok(());
         }
 
-        // A limiter keeps its counters when its quota changes, so they identify the permits that it
-        // has issued.
         let mut permits = connection_permits.0.lock();
         let previous_count = permits.len();
         for (limiter, limit) in limits.into_iter().flatten() {
+            // A permit points to the counters of the limiter that issued it. Compare those counters,
+            // because they stay the same when the quota changes.
             let is_from_limiter =
                 |permit: &QuotaPermit| Arc::ptr_eq(&permit.counters, &limiter.counters);
             if !permits.iter().any(is_from_limiter) {

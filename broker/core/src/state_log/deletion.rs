@@ -30,13 +30,17 @@ impl StateLogInner {
 }
 
 impl StateLog {
-    /// Deletes a topic with its offsets, request modes and waiting messages. `end_consumption` runs
-    /// when requests no longer find the topic, and before the record is appended. The queues are
-    /// removed later, by [`Self::remove_deleted_queues`].
+    /// Deletes a topic with its consumer offsets, request modes and delayed messages, and appends a
+    /// record of the deletion to the state log. The topic's queues are removed later, by
+    /// [`Self::remove_deleted_queues`].
+    ///
+    /// `end_consumption` is called after requests have stopped finding the topic, and before the
+    /// deletion record is appended.
     ///
     /// # Errors
     ///
-    /// If this broker is not the writer, or the log has no room. The topic is not deleted then.
+    /// If this broker is not the writer of the state log, or the log has no room. The topic is not
+    /// deleted then.
     pub(crate) fn delete_topic(
         &self,
         topic: &str,
@@ -47,9 +51,9 @@ impl StateLog {
         // error is ignored: a queue that cannot be loaded accepts no messages anyway.
         let _ = self.store.load_queues([topic]);
 
-        // Remove the topic from the table, so that requests no longer find it. Until the deletion
-        // is in the log, snapshots must still include the topic, so keep its configuration for
-        // them.
+        // Remove the topic from the topic table, so that requests no longer find it. Until the
+        // deletion record is in the log, snapshots of the metadata must still include the topic. So
+        // keep the topic's configuration in `topic_deletions_to_append`.
         let mut inner = self.inner.lock();
         self.prepare_deletion(&mut inner)?;
         let config = metadata.topics.table().get(topic).map(|t| t.config.clone());
@@ -60,12 +64,15 @@ impl StateLog {
         end_consumption();
 
         let mut inner = self.inner.lock();
-        // Block the queues first, so that no message of the old topic follows the deletion's
-        // record. If the record cannot be appended, its position is `None` and the next snapshot
-        // has to log the deletion.
+        // Block the queues first, so that no message of the deleted topic follows the deletion
+        // record in the log.
         self.store.set_topic_blocked(topic, true);
+
+        // Append the deletion record. If that fails, `record_position` is `None`, and the deletion
+        // is deferred to the next snapshot.
         let row = StateLogRow::TopicDeleted {
             topic: topic.to_owned(),
+            // The deletion takes effect at the position of its own record.
             position: None,
         };
         let record_position = self.write_or_defer(&mut inner, row);
@@ -74,31 +81,32 @@ impl StateLog {
             .retain(|t| t.topic_name != topic);
 
         if record_position.is_none() && !self.is_writer() {
-            // This broker has lost the master role or its lease meanwhile, so no snapshot will
-            // record the deletion.
+            // This broker has meanwhile lost the master role or its master lease, so it will write
+            // no snapshot that records the deletion. Undo the deletion.
             self.unblock(topic);
             self.discard_unlogged();
             return Err(PutError::NotLeader);
         }
 
         if metadata.topics.table().get(topic).is_some() {
-            // This broker has lost and regained the master role meanwhile, which has restored the
-            // topic from the log. Remove the topic again.
+            // This broker has meanwhile lost and regained the master role. In doing so, it has
+            // restored the topic from the log. Remove the topic again; a configuration of `None`
+            // means deleted.
             let deletion = BTreeMap::from([(topic.to_owned(), None)]);
             metadata.topics.apply_logged(deletion);
         }
 
-        // Forget the topic's offsets and request modes now, and its queues once the deletion is
-        // durable. A deferred deletion has no record yet, so it takes effect at the current end of
-        // the log.
-        let end = self.store.appended_offset();
+        // Forget the topic's offsets and request modes now. The queues are removed once the
+        // deletion is durable. A deferred deletion has no record yet, so it takes effect at the
+        // current end of the log.
+        let log_end = self.store.appended_offset();
         let deletion = PendingTopicDeletion {
             topic: topic.to_owned(),
-            deletion_phy_offset: record_position.unwrap_or(end),
-            record_end_phy_offset: record_position.map(|_| end),
+            deletion_phy_offset: record_position.unwrap_or(log_end),
+            record_end_phy_offset: record_position.map(|_| log_end),
         };
         self.forget_topic(topic, deletion.deletion_phy_offset);
-        inner.metadata_end_phy_offset = Some(end);
+        inner.metadata_end_phy_offset = Some(log_end);
         inner.pending_deletions.push(deletion);
         Ok(())
     }
@@ -138,19 +146,22 @@ impl StateLog {
         self.finish_deletions(&mut self.inner.lock())
     }
 
-    /// Removes the queues of each pending deletion whose record is flushed and confirmed. The other
-    /// deletions stay pending, as do those that fail. Returns the last error.
+    /// Finishes each pending topic deletion whose record in the state log is flushed and confirmed,
+    /// by removing the topic's queues. A deletion stays pending if its record is not durable yet,
+    /// or if the removal fails. Returns the last error of a removal.
     pub(super) fn finish_deletions(&self, inner: &mut StateLogInner) -> Result<(), StoreError> {
-        // A deletion must be flushed as well as confirmed: after a power failure, only its record
-        // tells a former master that the queues are gone.
+        // The deletion record must be flushed as well as confirmed. After a power failure, only
+        // that record tells this broker that the queues were removed on purpose.
         let durable_position = self.store.flushed_offset().min(self.store.confirm_offset());
 
-        // Check the role after reading the watermarks. If this broker were no longer the writer,
-        // they could refer to records that the next master has written at the same positions.
+        // Check that this broker is still the writer of the state log, and do so after reading the
+        // two offsets. Under a new master, the offsets could cover other records that the new
+        // master has written at the same positions.
         if !self.is_writer() {
             return Ok(());
         }
 
+        // Keep (`true`) the deletions that stay pending.
         let mut result = Ok(());
         inner.pending_deletions.retain(|deletion| {
             let is_durable = deletion

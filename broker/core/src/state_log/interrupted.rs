@@ -18,42 +18,45 @@ pub(super) struct DeliveryIntent {
 }
 
 impl DeliveryIntent {
-    /// Returns the prefix of [`Self::source_phy_offsets`] whose copies are in the log.
+    /// Returns the prefix of [`Self::source_phy_offsets`] whose messages were delivered. Delivering
+    /// a waiting message (the *source*) appends a copy of it to the log.
     ///
-    /// The copies directly follow the intent record, in the order of their sources, and have the
-    /// same store timestamp as that record. The prefix is empty if the intent record is missing.
+    /// The copies of a batch directly follow the batch's intent record, in the order of their
+    /// sources. They have the same store timestamp as the intent record. The prefix is empty if the
+    /// intent record is missing.
     pub(super) fn delivered(&self, store: &MessageStore) -> Result<&[u64], ReadError> {
         let Some(intent) = store.record_at_known(self.phy_offset)? else {
             return Ok(&[]);
         };
-        let Ok(appended_ms) = MessageRecordView::parse(&intent).map(|r| r.store_timestamp) else {
+        let Ok(intent_timestamp) = MessageRecordView::parse(&intent).map(|r| r.store_timestamp)
+        else {
             return Ok(&[]);
         };
 
-        let mut position = self.phy_offset + intent.len() as u64;
-        let mut count = 0;
+        let mut copy_position = self.phy_offset + intent.len() as u64;
+        let mut delivered_count = 0;
         for source_position in &self.source_phy_offsets {
-            let mut copy = store.record_at_known(position)?;
+            let mut copy = store.record_at_known(copy_position)?;
             if copy.is_none() {
                 // The rest of the segment may be padding, so look at the start of the next segment.
-                position = position.next_multiple_of(store.segment_size());
-                copy = store.record_at_known(position)?;
+                copy_position = copy_position.next_multiple_of(store.segment_size());
+                copy = store.record_at_known(copy_position)?;
             }
 
             let (Some(copy), Some(source)) = (copy, store.record_at_known(*source_position)?)
             else {
                 break;
             };
-            position += copy.len() as u64;
+            copy_position += copy.len() as u64;
 
-            // The batch may have been cut off here, and an earlier master may have appended other
-            // messages after the cut.
-            if !is_copy_of(&copy, &source, appended_ms) {
+            // The record is not necessarily a copy: the batch may have been cut off here, and an
+            // earlier master may have appended other messages after the cut.
+            if !is_copy_of(&copy, &source, intent_timestamp) {
                 break;
             }
-            count += 1;
+            delivered_count += 1;
         }
-        Ok(&self.source_phy_offsets[..count])
+        Ok(&self.source_phy_offsets[..delivered_count])
     }
 }
 

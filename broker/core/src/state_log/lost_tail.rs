@@ -56,19 +56,23 @@ impl StateLog {
         }
     }
 
-    /// Records a fork: the point at which this log may diverge from a longer one that consumers
-    /// have read. The fork lists where each queue ends, so that consumers that are past that end
-    /// can be rewound. Call this before the new master accepts its first message.
+    /// Records a *fork*: the point at which this log may have lost its tail. Consumers may already
+    /// have read the lost messages. The fork lists where each queue ends now, so that a consumer
+    /// that is past the end of a queue can be rewound.
+    ///
+    /// Call this before a new master accepts its first message.
     pub(super) fn fork_log(&self, inner: &mut StateLogInner) {
-        // Move the store's lost-tail mark to the current end of the log. `settle_lost_tail` clears
-        // the mark only when a state record after it is confirmed.
+        // The store has a mark that says that the log may have lost its tail. Move that mark to the
+        // current end of the log. `settle_lost_tail` clears the mark only once a state record
+        // beyond this position is confirmed.
         self.store.mark_lost_tail();
-        let id = ForkId {
+        let fork_id = ForkId {
             position: self.store.appended_offset(),
             time_ms: self.clock.now_ms(),
         };
 
-        // A queue that cannot be read counts as empty, which causes duplicates at worst.
+        // A queue that cannot be read counts as empty. At worst, its consumers then receive
+        // duplicates.
         let mut ends = QueueEnds::new();
         for (topic, queue_ids) in self.store.queues() {
             let queue_ends = queue_ids.into_iter().filter_map(|queue_id| {
@@ -78,23 +82,26 @@ impl StateLog {
             ends.insert(topic.clone(), queue_ends.collect());
         }
 
-        // Add the light queues that have no parent topic, unless there are too many. Those with a
-        // parent are lite topics, which need no fork: they are read with pops, whose offsets only
-        // the broker keeps.
-        let light_queues = self.store.light_queue_pages("").flatten();
+        // Add the light queues that have no parent topic, unless there are too many of them.
+        //
+        // A light queue with a parent topic is a lite topic, and needs no fork. It is read with
+        // pops, so its consumers keep no offsets of their own.
+        let no_parent = "";
+        let light_queues = self.store.light_queue_pages(no_parent).flatten();
         let light_queues = Vec::from_iter(light_queues.take(MAX_LIGHT_QUEUES + 1));
         let includes_light_queues = light_queues.len() <= MAX_LIGHT_QUEUES;
         if includes_light_queues {
             for (name, queue) in light_queues {
+                // A light queue has only the queue id 0.
                 ends.insert(name, [(0, queue.max_offset)].into());
             }
         }
 
         tracing::warn!(
-            position = id.position,
+            position = fork_id.position,
             "the log may have lost its tail; consumers that have read past its end will continue with the first new message"
         );
-        self.forks.create(id, ends, includes_light_queues);
+        self.forks.create(fork_id, ends, includes_light_queues);
         if self.must_log_forks()
             && let Err(error) = self.write_changes(inner)
         {

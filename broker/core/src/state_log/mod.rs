@@ -151,8 +151,8 @@ impl StateRecordEntry {
 }
 
 impl StateLog {
-    /// Creates the state log over tables that were read from their files. Call
-    /// [`Self::catch_up`] next.
+    /// Creates the state log. `offsets` and `request_modes` hold what was read from their files.
+    /// Call [`Self::catch_up`] next, to apply the changes that are in the log.
     pub fn new(
         store: Arc<MessageStore>,
         offsets: Arc<ConsumerOffsetManager>,
@@ -160,7 +160,10 @@ impl StateLog {
         clock: Arc<dyn Clock>,
         store_host: SocketAddr,
     ) -> Self {
-        offsets.set_role(false);
+        // Every broker starts as a replica, until it is given the master role.
+        let is_master = false;
+        offsets.set_role(is_master);
+
         Self {
             lite_subscriptions: Arc::new(LiteSubscriptionTable::new(Arc::clone(&clock))),
             store,
@@ -169,6 +172,7 @@ impl StateLog {
             clock,
             store_host,
             inner: Mutex::new(StateLogInner {
+                // `Some(0)` means that no record with metadata was appended yet.
                 metadata_end_phy_offset: Some(0),
                 ..StateLogInner::default()
             }),

@@ -41,9 +41,11 @@ impl StateLog {
         true
     }
 
-    /// Brings the state up to date with the visible records. It loads the newest snapshot if there
-    /// is a new one or a reload is due, and otherwise applies the new changes. The state is
-    /// detached if no snapshot is usable. See [`Self::catch_up`] for the errors.
+    /// Brings the state up to date with the visible records. Loads the newest snapshot if there is
+    /// a new one or a reload is due, and otherwise applies the new changes.
+    ///
+    /// If no snapshot is usable, the state becomes *detached*: it stops following the log until the
+    /// next snapshot. See [`Self::catch_up`] for the errors.
     fn apply_new_records(&self, inner: &mut StateLogInner) -> Result<(), StateLogRecordError> {
         if self.is_writer.load(Ordering::Acquire) {
             return Ok(());
@@ -57,7 +59,8 @@ impl StateLog {
         inner.seen_log_truncation_count = truncation_count;
         let is_reload = self.must_reload.swap(false, Ordering::AcqRel) || was_truncated;
 
-        // Apply new deletions and resets to the offsets that were committed to this slave.
+        // Consumers can commit offsets directly to a slave. Drop those commits that a deletion or
+        // an offset reset in the new records invalidates.
         let visible_position = self.store.confirm_offset();
         let end = self.end_offset();
         let checked_offset = self.offsets.slave_commits_checked_offset();
@@ -66,9 +69,10 @@ impl StateLog {
         self.applied_phy_offset
             .store(visible_position, Ordering::Release);
 
-        // Records below `usable_from` are older than a state that came from files or from a master,
-        // and must not replace it. A file that another program has written has no such queue
-        // offset, and counts as newer than the whole log.
+        // The current state may have come from files or from a master. Records before `usable_from`
+        // are older than that state, and must not replace it. If another program has written the
+        // file of consumer offsets, `state_log_offset` is `None`, and the state counts as newer
+        // than the whole log.
         let has_foreign_offsets = self.offsets.state_log_offset().is_none();
         let usable_from = self
             .offsets
@@ -77,12 +81,12 @@ impl StateLog {
         self.offsets.set_state_log_offset(usable_from);
 
         if was_truncated {
-            // Records of a deleted topic may have been replicated again since its deletion was
-            // applied, so its queues have to be emptied again.
+            // After a truncation, the messages of a deleted topic may have been replicated again,
+            // so the topic's queues have to be emptied again.
             inner.must_replay_topic_deletions = true;
         }
 
-        // The records `start..end` are new. For a reload, all records are.
+        // Only the records in `start..end` are new. A reload treats all records as new.
         if is_reload {
             inner.next_queue_offset = 0;
             inner.durable_snapshot_phy_offset = 0;
@@ -95,10 +99,13 @@ impl StateLog {
         let is_file_state_stale =
             inner.snapshot_phy_range.is_none() && !inner.is_explicitly_detached && start < end;
         let search_from = if is_file_state_stale { 0 } else { start };
-        let is_attached = match self.newest_snapshot(search_from..end) {
-            Ok(Some(last)) => {
-                self.load_snapshot(inner, last, usable_from..end, has_foreign_offsets)
-            }
+        let attach_result = match self.newest_snapshot(search_from..end) {
+            Ok(Some(last_snapshot_record)) => self.load_snapshot(
+                inner,
+                last_snapshot_record,
+                usable_from..end,
+                has_foreign_offsets,
+            ),
             // Without a snapshot, there is nothing to reload from.
             Ok(None) if is_reload => Ok(false),
             // A detached state ignores changes until the next snapshot.
@@ -107,7 +114,8 @@ impl StateLog {
             Err(error) => Err(error),
         };
 
-        match is_attached {
+        match attach_result {
+            // The state is attached, so it follows the log.
             Ok(true) => {}
             // The next call retries the read.
             Err(StateLogRecordError::Unreadable) => {
@@ -117,7 +125,7 @@ impl StateLog {
             // No snapshot is usable, or a record cannot be decoded: detach the state.
             Ok(false) | Err(_) => self.set_snapshot(inner, None),
         }
-        is_attached.map(drop)
+        attach_result.map(drop)
     }
 
     /// Applies the changes of users that were read from the log. Call it only on a broker that has
@@ -242,45 +250,54 @@ impl StateLog {
         Ok(records)
     }
 
-    /// Replaces the state by the snapshot whose last record is `last`, and by the changes after it
-    /// up to `usable.end`. Returns whether the state was replaced, and is therefore attached.
+    /// Replaces the state with a snapshot from the log, plus the changes that follow the snapshot.
+    /// Returns whether the state was replaced. A replaced state is *attached*: it follows the log.
     ///
-    /// Returns false if the beginning of the snapshot is no longer in the log, or if the snapshot
-    /// and its changes all lie before `usable.start`, which makes them older than the current
-    /// state. In the latter case, deletions, queue ends, forks and lite subscriptions still take
-    /// effect, because no other source has them.
+    /// `last_record` is the snapshot's last record. `usable` has the queue offsets of the records that are
+    /// newer than the current state. `has_foreign_offsets` says that another program has written
+    /// the file of consumer offsets.
     ///
-    /// `has_foreign_offsets` says that another program has written the file of consumer offsets.
+    /// Returns false in two cases:
+    ///
+    /// - The beginning of the snapshot is no longer in the log.
+    /// - The snapshot and its changes all lie before `usable.start`. Deletions, queue ends, forks
+    ///   and lite subscriptions still take effect then, because only the log has them.
     fn load_snapshot(
         &self,
         inner: &mut StateLogInner,
-        last: StateRecordEntry,
+        last_record: StateRecordEntry,
         usable: Range<i64>,
         has_foreign_offsets: bool,
     ) -> Result<bool, StateLogRecordError> {
-        // The last row of a snapshot has the queue offset of its first record.
+        // The last row of a snapshot gives the queue offset at which the snapshot begins.
         let mut end_row = None;
-        self.visit_rows(&[last], |row, _| end_row = Some(row))?;
-        let Some(StateLogRow::SnapshotEnd { first, position }) = end_row else {
+        self.visit_rows(&[last_record], |row, _| end_row = Some(row))?;
+        let Some(StateLogRow::SnapshotEnd {
+            first: first_queue_offset,
+            position,
+        }) = end_row
+        else {
             return Err(StateLogRecordError::Damaged);
         };
 
-        let parts = self.records(first..last.queue_offset + 1)?;
-        let Some(first_part) = parts
+        let snapshot_records = self.records(first_queue_offset..last_record.queue_offset + 1)?;
+        let Some(first_record) = snapshot_records
             .first()
-            .filter(|first_part| first_part.queue_offset == first)
+            .filter(|first_record| first_record.queue_offset == first_queue_offset)
         else {
             return Ok(false);
         };
 
         let mut update = MergedStateLogChanges::default();
-        self.visit_rows(&parts, |row, position| update.push(row, position))?;
-        let changes = self.read_changes(last.queue_offset + 1..usable.end, &mut update)?;
+        self.visit_rows(&snapshot_records, |row, position| {
+            update.push(row, position)
+        })?;
+        let changes = self.read_changes(last_record.queue_offset + 1..usable.end, &mut update)?;
 
         // The log is newer than the current state if the snapshot or a later change lies in
-        // `usable`. A change is sufficient, because a writer appends changes only while its whole
-        // state is derived from the log.
-        let is_log_newer = first >= usable.start
+        // `usable`. A change is enough even if the snapshot is older, because a master appends
+        // changes only while the log describes its whole state.
+        let is_log_newer = first_queue_offset >= usable.start
             || changes
                 .last()
                 .is_some_and(|change| change.queue_offset >= usable.start);
@@ -291,23 +308,26 @@ impl StateLog {
         drop(update.light_queue_max_offsets);
         inner.users = ReplayedAclUserTable::default();
         inner.users.encrypted_rows = update.encrypted_users;
+        let is_snapshot = true;
         self.lite_subscriptions
-            .apply_logged(&update.lite_subscriptions, true);
-        self.apply_forks(update.forks, true);
+            .apply_logged(&update.lite_subscriptions, is_snapshot);
+        self.apply_forks(update.forks, is_snapshot);
 
         if !is_log_newer {
-            // Keep the current state, with two exceptions. If another program has written the
-            // offsets, the files of topics and groups are still this broker's own and may lag
-            // behind the log. And the file of offsets may have omitted the light queues.
+            // The current state is kept, with two exceptions. First, a file of offsets from another
+            // program does not show that the files of topics and groups are up to date. This broker
+            // wrote those files, and they may lag behind the log.
             if has_foreign_offsets && let Some(metadata) = self.metadata.get() {
                 metadata.replace(update.metadata);
             }
+
+            // Second, the file of offsets may have omitted the offsets in light queues.
             self.offsets.restore_omitted(update.offsets);
             return Ok(false);
         }
 
         // The log is newer, so it replaces the rest of the state, too.
-        inner.snapshot_bytes = total_size(&parts);
+        inner.snapshot_bytes = total_size(&snapshot_records);
         inner.bytes_since_snapshot = total_size(&changes);
         inner.needs_snapshot = false;
         inner.delay_progress = DelayProgress::default();
@@ -315,16 +335,18 @@ impl StateLog {
         *self.delivered_delayed_phy_offsets.write() =
             update.delivered_delayed_phy_offsets.into_iter().collect();
 
-        // The snapshot does not show when deletions and resets before it happened, so it counts as
-        // one itself unless a later record has one.
-        let barrier_position = update
+        // Remember the position of the last deletion or offset reset. A snapshot does not record
+        // when those happened. So use the snapshot's own position, unless a later record has a
+        // deletion or reset.
+        let delete_or_reset_position = update
             .last_delete_or_reset_phy_offset
-            .unwrap_or(last.phy_offset);
+            .unwrap_or(last_record.phy_offset);
         self.last_delete_or_reset_phy_offset
-            .store(barrier_position, Ordering::Release);
+            .store(delete_or_reset_position, Ordering::Release);
 
-        // Replacing the tables rolls back their unlogged changes. Record that, so that
-        // `flush_metadata` fails for the requests that made them.
+        // Replacing the tables of topics and groups rolls back any changes that are not in the log
+        // yet. Record the rollback as `None`, so that `flush_metadata` fails for the requests that
+        // made those changes.
         if self.has_unlogged_metadata() {
             inner.metadata_end_phy_offset = None;
         }
@@ -334,11 +356,12 @@ impl StateLog {
         self.offsets.replace_from_log(update.offsets);
         self.request_modes.replace(update.request_modes);
         if let Some(locks) = self.locks.get() {
-            locks.apply(update.locks, true, self.clock.monotonic());
+            locks.apply(update.locks, is_snapshot, self.clock.monotonic());
         }
         self.apply_progress(inner, &update.progress);
 
-        let snapshot_range = first_part.phy_offset..last.phy_offset + u64::from(last.size);
+        let snapshot_range =
+            first_record.phy_offset..last_record.phy_offset + u64::from(last_record.size);
         self.set_snapshot(inner, Some(snapshot_range));
         Ok(true)
     }
@@ -373,21 +396,22 @@ impl StateLog {
         }
     }
 
-    /// Applies the change records with these queue offsets to the current state. Their rows are
-    /// merged first, so nothing is applied if a record cannot be read.
+    /// Applies the change records at `queue_offsets` in the state log to the current state. All
+    /// records are read and merged first, so nothing is applied if one of them cannot be read.
     fn apply_changes(
         &self,
         inner: &mut StateLogInner,
-        offsets: Range<i64>,
+        queue_offsets: Range<i64>,
     ) -> Result<(), StateLogRecordError> {
         let mut update = MergedStateLogChanges::default();
-        let records = self.read_changes(offsets, &mut update)?;
+        let records = self.read_changes(queue_offsets, &mut update)?;
         if records.is_empty() {
             return Ok(());
         }
         inner.bytes_since_snapshot += total_size(&records);
 
-        // Deletions come first, because all other values in `update` are newer than the deletions.
+        // Apply the deletions first, because all other values in `update` are newer than the
+        // deletions.
         for (topic, position) in &update.deletion_phy_offset_by_topic {
             self.forget_topic(topic, *position);
             self.clear_queues(topic, *position);
@@ -397,7 +421,12 @@ impl StateLog {
         }
 
         update.light_queue_max_offsets.visit(|queue, end| {
-            report_queue_error(queue, 0, self.store.set_light_queue_end(queue, *end));
+            let light_queue_id = 0;
+            report_queue_error(
+                queue,
+                light_queue_id,
+                self.store.set_light_queue_end(queue, *end),
+            );
         });
         inner.unfinished_delivery_intent = update.unfinished_delivery_intent;
         self.last_delete_or_reset_phy_offset.fetch_max(
@@ -405,21 +434,23 @@ impl StateLog {
             Ordering::AcqRel,
         );
 
-        // Update the tables. Users are only collected here, for `apply_users`. The argument `false`
-        // says that the rows are changes rather than a snapshot.
+        // The rows of users are only collected here. `apply_users` applies them later.
         inner.users.encrypted_rows.extend(update.encrypted_users);
+
+        // Update the other tables.
+        let is_snapshot = false;
         if let Some(metadata) = self.metadata.get() {
             metadata.apply(update.metadata);
         }
         self.offsets.update_from_log(&update.offsets);
         self.lite_subscriptions
-            .apply_logged(&update.lite_subscriptions, false);
-        self.apply_forks(update.forks, false);
+            .apply_logged(&update.lite_subscriptions, is_snapshot);
+        self.apply_forks(update.forks, is_snapshot);
         for mode in update.request_modes {
             self.request_modes.set(mode);
         }
         if let Some(locks) = self.locks.get() {
-            locks.apply(update.locks, false, self.clock.monotonic());
+            locks.apply(update.locks, is_snapshot, self.clock.monotonic());
         }
 
         if update.progress != DelayProgress::default() {
@@ -469,12 +500,14 @@ impl StateLog {
         }
     }
 
-    /// Makes each queue end where it ended on the master when the log had reached `position`. A
-    /// store that began in the middle of the log has no other way to know the ends of queues whose
-    /// messages have all expired.
+    /// Sets the end offset of each queue to the value that it had on the master when the commit log
+    /// had reached `position`.
+    ///
+    /// A slave may have begun to replicate in the middle of the commit log. It then has no other
+    /// way to learn the end of a queue whose messages have all expired.
     fn apply_queue_ends(&self, update: &MergedStateLogChanges, position: u64) {
-        let ends = &update.queue_max_offsets;
-        let light_ends = &update.light_queue_max_offsets;
+        let queue_ends = &update.queue_max_offsets;
+        let light_queue_ends = &update.light_queue_max_offsets;
         let set_end = |topic: &str, queue_id, end| {
             if topic != STATE_TOPIC {
                 let result = retry_on_shortage(|| {
@@ -485,11 +518,12 @@ impl StateLog {
             }
         };
 
-        // A local queue that the snapshot does not list was empty on the master.
+        // A local queue that the snapshot does not list was empty on the master, so its end is 0. A
+        // light queue is stored like a topic with the single queue id 0.
         for (topic, queue_ids) in self.store.queues() {
-            let listed_ends = ends.get(&topic);
+            let listed_ends = queue_ends.get(&topic);
             for queue_id in queue_ids {
-                let is_listed_light_queue = queue_id == 0 && light_ends.get(&topic).is_some();
+                let is_listed_light_queue = queue_id == 0 && light_queue_ends.get(&topic).is_some();
                 let is_listed = is_listed_light_queue
                     || listed_ends.is_some_and(|listed_ends| listed_ends.contains_key(&queue_id));
                 if !is_listed {
@@ -498,10 +532,10 @@ impl StateLog {
             }
         }
 
-        // Apply the listed ends. An end of `None` means that the master could not read the queue,
-        // which is then left unchanged.
-        light_ends.visit(|queue, end| set_end(queue, 0, *end));
-        for (topic, queues) in ends {
+        // Apply the ends that the snapshot lists. An end of `None` means that the master could not
+        // read the queue. Such a queue is left unchanged.
+        light_queue_ends.visit(|queue, end| set_end(queue, 0, *end));
+        for (topic, queues) in queue_ends {
             for (queue_id, end) in queues {
                 if let Some(end) = end {
                     set_end(topic, *queue_id, *end);

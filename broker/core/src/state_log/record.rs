@@ -372,12 +372,17 @@ pub(super) struct MergedStateLogChanges {
 }
 
 impl MergedStateLogChanges {
-    /// Merges a row of the record at this log position into the result. Call this in the order of
-    /// the log: a row overrides earlier values, and a deletion also removes the earlier values that
-    /// belong to its topic or group.
+    /// Merges one row of the state log into the state that was collected so far. `record_position`
+    /// is the log position of the record that contains the row.
+    ///
+    /// Rows must be pushed in log order, because a row overrides earlier values. The deletion of a
+    /// topic or group also removes the earlier values that belong to that topic or group.
     pub(super) fn push(&mut self, row: StateLogRow, record_position: u64) {
-        // A delivery intent is unfinished only if no other row follows it.
+        // A `Delivering` row announces a delivery of delayed messages. That delivery counts as
+        // unfinished only if no other row follows.
         self.unfinished_delivery_intent = None;
+
+        // A barrier is a deletion, an offset reset or a new fork.
         if row.is_barrier() {
             self.last_delete_or_reset_phy_offset = Some(record_position);
         }
@@ -394,17 +399,19 @@ impl MergedStateLogChanges {
                 self.delivered_delayed_phy_offsets.extend(positions)
             }
             StateLogRow::Topics(topics) => {
-                let rows = topics.into_iter().map(|t| (t.topic_name.clone(), Some(t)));
-                self.metadata.topics.extend(rows);
+                let entries = topics
+                    .into_iter()
+                    .map(|topic| (topic.topic_name.clone(), Some(topic)));
+                self.metadata.topics.extend(entries);
             }
             StateLogRow::Groups(groups) => {
-                let rows = groups
+                let entries = groups
                     .into_iter()
-                    .map(|g| (g.config.group_name.clone(), Some(g)));
-                self.metadata.groups.extend(rows);
+                    .map(|group| (group.config.group_name.clone(), Some(group)));
+                self.metadata.groups.extend(entries);
             }
             StateLogRow::Forks(row) => self.forks.push(row),
-            StateLogRow::Users(sealed) => self.encrypted_users.push(sealed),
+            StateLogRow::Users(users) => self.encrypted_users.push(users),
             StateLogRow::Offsets(row) => self.offsets.push(row),
             StateLogRow::RequestMode(mode) => self.request_modes.push(mode),
             StateLogRow::DelayLevel { level, offset } => {
@@ -420,14 +427,17 @@ impl MergedStateLogChanges {
                 self.deletion_phy_offset_by_topic
                     .insert(topic, position.unwrap_or(record_position));
             }
-            StateLogRow::GroupDeleted { group, offsets } => {
-                if offsets {
+            StateLogRow::GroupDeleted {
+                group,
+                offsets: deletes_offsets,
+            } => {
+                if deletes_offsets {
                     self.offsets.remove_group(&group);
                 }
                 self.request_modes
                     .retain(|mode| mode.consumer_group != group);
                 self.metadata.groups.insert(group.clone(), None);
-                self.deleted_groups.push((group, offsets));
+                self.deleted_groups.push((group, deletes_offsets));
             }
             StateLogRow::QueueEnds { topic, ends } => {
                 self.queue_max_offsets

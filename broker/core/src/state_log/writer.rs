@@ -190,15 +190,18 @@ impl StateLog {
         result.ok()
     }
 
-    /// Whether retention may delete this range of the log, which requires a flushed and confirmed
-    /// snapshot after it. The writer appends one if necessary. A state that remains detached does
-    /// not depend on the log, so it allows any deletion.
+    /// Whether retention may delete `range` of the log. The state must survive the deletion, so a
+    /// flushed and confirmed snapshot must exist after the range. If this broker is the writer of
+    /// the state log, it appends such a snapshot when necessary.
+    ///
+    /// A detached state is not derived from the log, so it allows any deletion.
     pub fn can_release(&self, range: &Range<u64>) -> bool {
         let mut inner = self.inner.lock();
         self.catch_up_or_detach(&mut inner);
 
-        // Any durable snapshot after the range is enough, even if a newer one is not durable yet.
-        // On a full disk, the newer one could not be written before this range is deleted.
+        // Any durable snapshot after the range is enough, even if a newer snapshot is not durable
+        // yet. Waiting for the newer one could block forever, because a full disk may have no room
+        // for it until this range is deleted.
         if inner.durable_snapshot_phy_offset >= range.end {
             debug_assert!(
                 inner
@@ -210,29 +213,30 @@ impl StateLog {
             return true;
         }
 
-        // The writer appends a snapshot if there is none, or if the newest one begins before the
-        // end of the range. The exception is a snapshot within the range that is the last thing in
-        // the log: a new snapshot would only move it.
+        // The writer appends a snapshot if there is none, or if the newest snapshot begins before
+        // the end of the range. It does not if that snapshot also ends within the range and nothing
+        // follows it in the log, because a new snapshot would only repeat it.
         let is_at_log_end = |snapshot_range: &Range<u64>| {
             snapshot_range.end <= range.end && snapshot_range.end == self.store.appended_offset()
         };
         let blocks_retention = |snapshot_range: &Range<u64>| {
             snapshot_range.start < range.end && !is_at_log_end(snapshot_range)
         };
-        if self.is_writer()
+        let needs_new_snapshot = self.is_writer()
             && inner
                 .snapshot_phy_range
                 .as_ref()
-                .is_none_or(blocks_retention)
-            && let Err(error) = self.write_snapshot(&mut inner)
-        {
+                .is_none_or(blocks_retention);
+        if needs_new_snapshot && let Err(error) = self.write_snapshot(&mut inner) {
             tracing::warn!(%error, "cannot append a snapshot of offsets and progress");
         }
 
-        // Wait for the newest snapshot to become durable, without holding the lock.
+        // Without a snapshot, the state is detached.
         let Some(snapshot) = inner.snapshot_phy_range.clone() else {
             return true;
         };
+
+        // Wait for the newest snapshot to become durable, without holding the lock.
         drop(inner);
         snapshot.start >= range.end
             && self.store.wait_flushed(snapshot.end, FLUSH_TIMEOUT)
@@ -274,7 +278,8 @@ impl StateLog {
         Ok(())
     }
 
-    /// Appends all unlogged changes. If that fails, they are kept for the next attempt.
+    /// Appends all unlogged changes to the log. If that fails, the changes are kept for the next
+    /// attempt.
     pub(super) fn write_changes(&self, inner: &mut StateLogInner) -> Result<(), PutError> {
         let has_changes = self.offsets.has_unlogged()
             || self.has_unlogged_metadata()
@@ -283,18 +288,20 @@ impl StateLog {
             || self.must_log_forks()
             || inner.delay_progress != inner.logged_delay_progress;
 
-        // A broker that is not the writer continues, so that `prepare_append` returns its error.
+        // Only the writer of the state log may return early. Any other broker must get the error
+        // that `prepare_append` returns.
         if !has_changes && !inner.needs_snapshot && self.is_writer() {
             return Ok(());
         }
         self.prepare_append(inner)?;
 
-        // A consumer commits its offset before it unlocks its queue, and a subscription must follow
-        // the offset at which it begins. To keep that order in the log, take the locks and
-        // subscriptions before the offsets, and append them after the offsets.
+        // The log must not show an unlock or a subscription before the offset that belongs to it: a
+        // consumer commits its offset before it unlocks its queue, and a subscription depends on
+        // the offset at which it begins. So collect the locks and subscriptions before the offsets,
+        // but append them after the offsets.
         let unlogged_locks = self.locks.get().map(|locks| (locks, locks.take_unlogged()));
-        let lite_rows = self.lite_subscriptions.take_unlogged();
-        let has_lite_rows = !lite_rows.is_empty();
+        let subscription_rows = self.lite_subscriptions.take_unlogged();
+        let has_subscription_rows = !subscription_rows.is_empty();
         let offset_rows = self.offsets.take_unlogged(ITEMS_PER_ROW);
 
         let mut rows = inner
@@ -306,12 +313,16 @@ impl StateLog {
         if let Some((_, lock_rows)) = &unlogged_locks {
             rows.extend(lock_rows.iter().cloned().map(StateLogRow::QueueLock));
         }
-        rows.extend(lite_rows.into_iter().map(StateLogRow::LiteSubscriptions));
+        rows.extend(
+            subscription_rows
+                .into_iter()
+                .map(StateLogRow::LiteSubscriptions),
+        );
 
         if let Err(error) = self.write_rows(inner, rows) {
             // Put the changes back for the next attempt. Changes of subscriptions cannot be put
             // back, so a snapshot has to log them.
-            inner.needs_snapshot |= has_lite_rows;
+            inner.needs_snapshot |= has_subscription_rows;
             if let Some((locks, lock_rows)) = &unlogged_locks {
                 locks.restore_unlogged(lock_rows);
             }
@@ -324,8 +335,9 @@ impl StateLog {
         Ok(())
     }
 
-    /// Appends the unlogged changes of topics, groups and users, followed by `rows`, which may
-    /// depend on them. Returns the position of the last record.
+    /// Appends the unlogged changes of topics, groups and users, and then `rows`. The order
+    /// matters, because `rows` may depend on those changes. Returns the log position at which the
+    /// last appended record starts.
     pub(super) fn write_rows(
         &self,
         inner: &mut StateLogInner,
@@ -334,18 +346,20 @@ impl StateLog {
         self.prepare_append(inner)?;
 
         let mut all_rows = Vec::new();
-        let mut change_count = 0;
+        let mut metadata_change_count = 0;
         if let Some(metadata) = self.metadata.get() {
             let unlogged = metadata.changes_pending_state_log.to_vec();
-            change_count = unlogged.len();
+            metadata_change_count = unlogged.len();
             all_rows = metadata.change_rows(unlogged, self.row_limit());
         }
         all_rows.extend(rows);
 
+        // A barrier is a row, such as a deletion or a reset, that invalidates earlier consumer
+        // offsets. The position of the last record with a barrier is remembered below.
         let has_barrier = all_rows.iter().any(StateLogRow::is_barrier);
 
-        // The log range of the last appended record. Its initial value matters only if there are no
-        // rows.
+        // The log range of the last appended record. If there are no rows, nothing is appended, and
+        // the initial value stands in: it ends where the logged metadata ends.
         let mut last_record = 0..inner.metadata_end_phy_offset.unwrap_or(0);
         for body in record::encode(&all_rows, self.record_limit()) {
             let appended = self.write_record(StateLogRecordKind::Changes, &body)?;
@@ -357,23 +371,27 @@ impl StateLog {
             }
         }
 
-        self.mark_metadata_logged(inner, change_count, last_record.end);
+        self.mark_metadata_logged(inner, metadata_change_count, last_record.end);
         Ok(last_record.start)
     }
 
-    /// Appends a snapshot of the whole state, and attaches the state to it.
+    /// Appends a snapshot of the whole state. Afterwards the state is *attached*, which means that
+    /// it can be derived from the log.
     fn write_snapshot(&self, inner: &mut StateLogInner) -> Result<(), PutError> {
-        // Encoding the snapshot clears the unlogged offsets, so from here on only a snapshot can
-        // log them. Set the flag first, so that another snapshot is attempted if this one fails.
+        // Encoding the snapshot marks the changed consumer offsets as logged, so from here on only
+        // a snapshot can log them. Set `needs_snapshot` first, so that another snapshot is
+        // attempted if this one fails.
         inner.needs_snapshot = true;
-        let change_count = self.unlogged_metadata_count();
+        let metadata_change_count = self.unlogged_metadata_count();
         let bodies = self.encode_snapshot(inner);
 
         // Check for room first: a partial snapshot would be useless, and would take the disk space
         // that consumers need.
-        let size = || bodies.iter().map(Vec::len).sum();
-        self.store.check_writable(AppendPriority::Essential, size)?;
+        let total_size = || bodies.iter().map(Vec::len).sum();
+        self.store
+            .check_writable(AppendPriority::Essential, total_size)?;
 
+        // Append the records, and track the log range that they span.
         let mut snapshot_range = None::<Range<u64>>;
         let mut snapshot_bytes = 0;
         for (index, body) in bodies.iter().enumerate() {
@@ -392,18 +410,19 @@ impl StateLog {
 
         let was_detached = inner.snapshot_phy_range.is_none();
         if was_detached && let Some(snapshot_range) = &snapshot_range {
-            // This snapshot attaches the state, so flush it first. Until it is on disk, a backup or
-            // a power failure leaves only the JSON files, which must not get ahead of the log.
+            // This snapshot attaches a detached state, so wait until it is flushed. Until then, a
+            // backup or a power failure would preserve only the JSON metadata files, and those
+            // files must not get ahead of the log.
             self.store.wait_flushed(snapshot_range.end, FLUSH_TIMEOUT);
         }
 
-        // The snapshot includes the pending changes of metadata, and the deletions that have no
-        // record of their own.
-        let end = snapshot_range.as_ref().map_or(0, |range| range.end);
-        self.mark_metadata_logged(inner, change_count, end);
+        // The snapshot includes the pending metadata changes, so mark them as logged. For a pending
+        // deletion that has no record of its own, the snapshot counts as that record.
+        let snapshot_end = snapshot_range.as_ref().map_or(0, |range| range.end);
+        self.mark_metadata_logged(inner, metadata_change_count, snapshot_end);
         for deletion in &mut inner.pending_deletions {
-            deletion.record_end_phy_offset.get_or_insert(end);
-            inner.metadata_end_phy_offset = Some(end);
+            deletion.record_end_phy_offset.get_or_insert(snapshot_end);
+            inner.metadata_end_phy_offset = Some(snapshot_end);
         }
 
         self.set_snapshot(inner, snapshot_range);
@@ -414,20 +433,22 @@ impl StateLog {
         Ok(())
     }
 
-    /// Encodes the whole state as the record bodies of a snapshot, and clears the unlogged offsets.
+    /// Encodes the whole state as a snapshot, and returns the bodies of its records. Afterwards no
+    /// consumer offset counts as unlogged, because the snapshot includes them all.
     fn encode_snapshot(&self, inner: &StateLogInner) -> Vec<Vec<u8>> {
-        // Read this position before the queue ends. Readers rely on the ends including every
-        // message before it.
+        // The snapshot contains the end offsets of the queues, and a log position. Readers rely on
+        // these end offsets covering every message before that position. So read the position
+        // first.
         let position = self.store.appended_offset();
         let log_start = self.store.min_phy_offset();
         let mut encoder = StateLogRecordEncoder::new(self.record_limit());
 
-        // Deletions come first, because a deletion invalidates the earlier rows of its topic, and
-        // the topic may have been created again.
+        // Topic deletions come first. A deletion invalidates all earlier rows of its topic, so it
+        // must precede the rows of a topic that was created again.
         self.snapshot_topic_deletions(log_start, &mut encoder);
 
-        // A topic that is being deleted is no longer in the table, but belongs in the snapshot
-        // until its deletion is logged.
+        // A topic that is being deleted is no longer in the topic table, but belongs in the
+        // snapshot until its deletion is logged.
         if let Some(metadata) = self.metadata.get() {
             let topics_being_deleted = inner.topic_deletions_to_append.iter();
             encoder
@@ -440,8 +461,8 @@ impl StateLog {
         encoder.extend(modes.into_iter().map(StateLogRow::RequestMode));
         self.snapshot_delivered_messages(log_start, &mut encoder);
 
-        // Read the idle offsets of light queues before the other offsets. An idle offset that
-        // changes meanwhile moves to the other offsets, so this order does not miss it.
+        // Read the idle offsets of light queues before the table of active offsets. An idle offset
+        // that changes meanwhile moves into that table, so this order does not miss it.
         self.offsets.clear_unlogged();
         self.snapshot_light_queues(inner, &mut encoder);
         let offsets = self.offsets.rows(ITEMS_PER_ROW);
@@ -460,11 +481,14 @@ impl StateLog {
         );
         self.snapshot_queue_ends(inner, &mut encoder);
 
-        // No part of the snapshot is appended yet, so its first record gets the queue's current end
-        // offset.
+        // The last row names the queue offset of the snapshot's first record. No record of the
+        // snapshot is appended yet, so that offset is the current end of the state topic's queue.
         let state_queue = self.store.find_queue(STATE_TOPIC, 0);
-        let first = state_queue.map_or(0, |queue| queue.end_offset());
-        encoder.push(&StateLogRow::SnapshotEnd { first, position });
+        let first_record_offset = state_queue.map_or(0, |queue| queue.end_offset());
+        encoder.push(&StateLogRow::SnapshotEnd {
+            first: first_record_offset,
+            position,
+        });
         encoder.bodies
     }
 

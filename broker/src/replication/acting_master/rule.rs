@@ -45,11 +45,12 @@ pub(super) struct MasterAbsenceTracker {
 }
 
 impl MasterAbsenceTracker {
-    /// Decides whether this slave begins or stops acting for its master. It acts once the master
-    /// has been gone for the timeout, if it is the registered member with the smallest id.
+    /// Decides whether this slave begins or stops acting for its master. The slave acts if the
+    /// master has been absent for `master_absence_timeout`, and the slave has the smallest id of
+    /// all registered members.
     ///
-    /// `fetch_members` asks the name servers for the members of the group, and returns `None` if
-    /// none of them answers. It is called only after that timeout.
+    /// `fetch_members` asks the name servers for the members of the broker group, and returns
+    /// `None` if no name server answers. It is called only after the timeout has passed.
     pub(super) fn step(
         &mut self,
         view: &SlaveView,
@@ -69,10 +70,10 @@ impl MasterAbsenceTracker {
         }
 
         match fetch_members() {
-            // No name server answers. This slave may be the one that is cut off, so it cannot tell
-            // whether it should act.
+            // No name server answers. This slave itself may be cut off from the network, so it
+            // cannot tell whether it should act.
             None => ActingMasterDecision::NoChange,
-            // Only the registered member with the smallest id acts, and that is another one.
+            // This slave is not the registered member with the smallest id.
             Some(members) if members.keys().next() != Some(&view.broker_id) => self.stop_acting(),
             Some(_) if self.is_acting_master => ActingMasterDecision::NoChange,
             Some(members) => {

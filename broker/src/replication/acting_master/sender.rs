@@ -87,8 +87,8 @@ impl RemoteEscapeSender {
         Ok(new_destinations)
     }
 
-    /// Tries the destinations in order, until a master has stored the message. If none does,
-    /// returns the last error.
+    /// Sends `message` to each of the `destinations` in turn, until one of these masters has stored
+    /// it. If no master stores the message, returns the last error.
     async fn send_one(
         &self,
         message: &EscapeMessage<'_>,
@@ -96,7 +96,9 @@ impl RemoteEscapeSender {
     ) -> Result<(), EscapeError> {
         let mut last_error = None;
         for destination in destinations {
-            let command = request(message, destination, &self.default_producer_group, None);
+            let default_group = &self.default_producer_group;
+            let max_reconsume_times = None;
+            let command = request(message, destination, default_group, max_reconsume_times);
             let response = self.admin.invoke(&destination.address, command).await;
             match response {
                 Ok(response) if is_stored(response.code) => return Ok(()),
@@ -116,7 +118,7 @@ impl RemoteEscapeSender {
             }
         }
 
-        // No master has stored the message, so the cached route may be stale.
+        // No master has stored the message, so the cached destinations of its topic may be stale.
         self.cached_destinations_by_topic
             .lock()
             .remove(message.topic);

@@ -133,8 +133,8 @@ pub(crate) fn length(head: [u8; HEAD]) -> Result<usize, RaftPeerHandshakeError> 
     Ok(length)
 }
 
-/// Decodes the fields of a greeting: the member that connects, and the purpose of the connection.
-/// Returns `None` if a field is missing or invalid.
+/// Decodes the greeting with which a Raft member opens a connection. Returns the identity of that
+/// member and the purpose of the connection, or `None` if a field is missing or invalid.
 ///
 /// Each field consists of its number (1 byte), the length of its value (1 byte), and the value.
 pub(crate) fn decode(mut fields: &[u8]) -> Option<(RaftHandshakeMemberInfo, RaftChannelKind)> {

@@ -175,14 +175,17 @@ impl RaftEntryLog for RaftCommitLog {
         })
     }
 
+    /// Whether the log has room for `bytes` more bytes. May wait briefly for the disk.
     fn has_room(&mut self, bytes: u64) -> bool {
         if !self.store.has_capacity(bytes) {
-            // Writing what is appended frees room in the tail ring.
+            // Appended entries stay in the store's in-memory ring buffer until they are written.
+            // Write them now, to free room in that buffer.
             self.store.drive();
         }
 
-        // If there is still no room, wait briefly for the disk. After a failed wait, back off: this
-        // thread cannot handle heartbeats and votes while it waits.
+        // If there is still no room, wait briefly for the disk. This thread cannot handle
+        // heartbeats and votes while it waits. So after a wait that did not help, back off: do not
+        // wait again for `CAPACITY_BACKOFF`.
         let is_backing_off = self
             .last_waited_for_space_at
             .is_some_and(|waited_at| waited_at.elapsed() < CAPACITY_BACKOFF);
@@ -196,13 +199,14 @@ impl RaftEntryLog for RaftCommitLog {
             return true;
         }
 
-        // There is no room. Warn only at the first failure, and start a new backoff if this call
-        // waited.
+        // There is no room. Warn only once until there is room again.
         if self.last_waited_for_space_at.is_none() {
             tracing::warn!(
                 "entries of the leader are refused: the disk is full, or too far behind"
             );
         }
+
+        // This call has waited in vain, unless it was backing off. So start a new backoff.
         if !is_backing_off {
             self.last_waited_for_space_at = Some(Instant::now());
         }

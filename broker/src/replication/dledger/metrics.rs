@@ -6,11 +6,12 @@ use remoting::metrics::MetricsPage;
 use super::service::DLedgerHandle;
 
 impl DLedgerHandle {
-    /// Appends the metrics of this member.
+    /// Appends the Raft metrics of this dledger member to `page`.
     pub(crate) fn write_metrics(&self, page: &mut MetricsPage) {
         let report = self.report();
 
-        // One row for each state, with the value 1 for the current state and 0 for the others.
+        // The state gauge has one row for each state: 1 for the current state, and 0 for the
+        // others.
         let states = [
             DLedgerState::Follower,
             DLedgerState::Candidate,
@@ -58,7 +59,8 @@ impl DLedgerHandle {
             !report.leader_id.is_empty(),
         );
 
-        // Only the leader knows the progress of the other members.
+        // Only the leader knows the progress of the other members. On any other member, the
+        // per-member gauges have no rows.
         let members = match report.state {
             DLedgerState::Leader => report.members,
             _ => Vec::new(),
@@ -81,31 +83,35 @@ impl DLedgerHandle {
 
 /// Appends the gauges that have one row for each member of the group.
 fn write_member_metrics(page: &mut MetricsPage, members: &[DLedgerMember]) {
-    for (name, help, value_of) in [
+    type ValueOf = fn(&DLedgerMember) -> i64;
+    let gauges: [(&str, &str, ValueOf); 5] = [
         (
             "member_lag_bytes",
             "bytes of the leader's log that a member does not have yet",
-            (|m| m.lag_bytes) as fn(&DLedgerMember) -> i64,
+            |member| member.lag_bytes,
         ),
         (
             "member_active",
             "1 when the leader got a message of the member within an election time-out",
-            |m| i64::from(m.recently_active),
+            |member| i64::from(member.recently_active),
         ),
-        ("member_voter", "1 for voters, 0 for learners", |m| {
-            i64::from(m.voter)
+        ("member_voter", "1 for voters, 0 for learners", |member| {
+            i64::from(member.voter)
         }),
         (
             "member_recovered",
             "1 when the member may vote and acknowledge",
-            |m| i64::from(m.sure),
+            // `sure` is false while the member might lack entries that it has acknowledged.
+            |member| i64::from(member.sure),
         ),
         (
             "member_may_lead",
             "1 when the leadership may be transferred to the member",
-            |m| i64::from(m.may_lead),
+            |member| i64::from(member.may_lead),
         ),
-    ] {
+    ];
+
+    for (name, help, value_of) in gauges {
         let rows = members
             .iter()
             .map(|member| (vec![("member", member.id.clone())], value_of(member)));

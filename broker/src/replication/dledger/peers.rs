@@ -27,31 +27,34 @@ impl RaftPeerIdentities {
         }
     }
 
-    /// Records the identity that a member has announced in its greeting. Fails if its segment size
-    /// differs from this member's, so that its connection is rejected. A different flush mode only
-    /// causes a warning.
+    /// Records the identity that another member, `caller`, has announced in its handshake.
+    ///
+    /// Fails if the caller's segment size differs from this member's; the connection must then be
+    /// rejected. A different flush mode only causes a warning.
     pub(super) fn record_handshake(
         &self,
         caller: &RaftHandshakeMemberInfo,
     ) -> Result<(), RaftPeerSegmentSizeMismatch> {
-        let previous = {
+        let previous_identity = {
             let mut identities = self.announced_by_peer_id.lock();
-            let previous = identities.insert(caller.id, caller.clone());
-            // Bound the table, because any program can connect with any id. The ids of real members
-            // are small, so the highest ids are dropped.
+            let previous_identity = identities.insert(caller.id, caller.clone());
+            // Limit the size of the table, because any program can connect and announce any id.
+            // Real members have small ids, so drop the highest ids.
             while identities.len() > MAX_IDENTITIES {
                 identities.pop_last();
             }
-            previous
+            previous_identity
         };
 
         if let Some(mismatch) = self.segment_size_mismatch(caller) {
             return Err(mismatch);
         }
 
-        // Warn once, not at every reconnection.
+        // Warn about a different flush mode only when the caller first announces it, not at every
+        // reconnection.
         let has_other_flush_mode = caller.sync_flush != self.own.sync_flush;
-        let is_new_flush_mode = previous.is_none_or(|info| info.sync_flush != caller.sync_flush);
+        let is_new_flush_mode =
+            previous_identity.is_none_or(|info| info.sync_flush != caller.sync_flush);
         if has_other_flush_mode && is_new_flush_mode {
             tracing::warn!(
                 "{} has flushDiskType={} and this member {}: an acknowledged message may not be on any disk yet, as under \

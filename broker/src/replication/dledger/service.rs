@@ -275,10 +275,11 @@ pub fn prepare(
 }
 
 impl DLedgerHandle {
-    /// Starts the group's thread, and the thread that watches it.
+    /// Makes this broker a member of its DLedger group. Starts the driver thread, which runs the
+    /// Raft member, and the watchdog thread, which detects when the driver hangs.
     pub fn start(
         broker: &Arc<BrokerState>,
-        prepared: DLedgerStartupState,
+        startup_state: DLedgerStartupState,
         config: DLedgerConfig,
     ) -> io::Result<Self> {
         let store = Arc::clone(&broker.store);
@@ -286,12 +287,13 @@ impl DLedgerHandle {
             == config::broker::FlushDiskType::SyncFlush;
         let inbox = Arc::new(RaftDriverInbox::default());
 
-        // Connect the store to the group's thread, and open the Raft member on its log.
-        let gate = install_store_hooks(&store, &inbox);
+        // Make the store wake the driver when the log advances. The returned gate assigns Raft
+        // indexes to appended messages. Then open the Raft member on the store's log.
+        let proposal_gate = install_store_hooks(&store, &inbox);
         let (member, visible_phy_offset) =
-            open_member(broker, &prepared, &config, gate, sync_flush)?;
+            open_member(broker, &startup_state, &config, proposal_gate, sync_flush)?;
 
-        // Start the connections to the other members. They run on the runtime of the group's
+        // Start the connections to the other members. They run on the async runtime of the driver
         // thread.
         let identity = RaftHandshakeMemberInfo {
             id: config.self_id,
@@ -305,7 +307,7 @@ impl DLedgerHandle {
         let transport = RaftPeerTransport::start(
             &runtime,
             identity,
-            prepared.listener,
+            startup_state.listener,
             Arc::new(TransportEventForwarder {
                 inbox: Arc::clone(&inbox),
                 peers: Arc::clone(&peers),
@@ -313,8 +315,8 @@ impl DLedgerHandle {
             Arc::clone(&broker.node.tls),
         )?;
 
-        // The driver runs the member. It shares its status and its failure with the returned
-        // handle.
+        // The driver publishes the member's status, and any failure, in two slots that the returned
+        // service reads.
         let status = Arc::new(Mutex::new(None));
         let failure = Arc::new(Mutex::new(None));
         let election_timeout = broker.node.settings.election_timeout.duration();
@@ -385,7 +387,7 @@ impl DLedgerHandle {
         self.status.lock().clone()
     }
 
-    /// The response to DLEDGER_STATUS (20101).
+    /// Builds the response to DLEDGER_STATUS (20101): the state of this member and of its group.
     pub fn report(&self) -> DLedgerStatus {
         let mut report = DLedgerStatus {
             group: self.config.group.clone(),
@@ -394,6 +396,9 @@ impl DLedgerHandle {
             last_offset: saturating_i64(self.store.written_offset()),
             ..DLedgerStatus::default()
         };
+
+        // Until the driver thread has published its first Raft status, only the fields above are
+        // known.
         let Some(status) = self.status() else {
             return report;
         };
@@ -420,11 +425,12 @@ impl DLedgerHandle {
         report
     }
 
-    /// The row of the member `id` in the response to DLEDGER_STATUS.
+    /// Builds the row for the group member `id` in the response to DLEDGER_STATUS. `status` is the
+    /// Raft status of the local member.
     fn member_report(&self, status: &RaftStatus, id: u64) -> DLedgerMember {
-        // `status.peers` has the progress of the other members, as far as this member knows it.
-        // This member reports its own state, and a member of unknown progress is reported as
-        // inactive.
+        // There are three cases. For another member, `status.peers` has its progress, if the local
+        // member knows it. For the local member, `status` itself has the values. A member of
+        // unknown progress is reported as inactive.
         let peer = status.peers.iter().find(|peer| peer.id == id);
         let (match_index, is_active, may_vote_and_ack, may_lead) = match peer {
             Some(peer) => (
@@ -445,10 +451,11 @@ impl DLedgerHandle {
         let flush_disk_type = self.peers.flush_disk_type(id).unwrap_or_default();
         let address = status.membership.addresses.get(&id);
 
-        // The lag is the part of this member's log that follows the last entry of the member `id`.
-        // If that entry is unknown, it is the whole log.
-        let match_end = self.store.entry_end(match_index).ok().flatten();
-        let replicated_offset = match_end.unwrap_or(self.store.min_phy_offset());
+        // The lag is the number of bytes in the local log after the last entry that the member `id`
+        // has. If the position of that entry is unknown or cannot be read, the lag is the whole
+        // local log.
+        let matched_entry_end = self.store.entry_end(match_index).ok().flatten();
+        let replicated_offset = matched_entry_end.unwrap_or(self.store.min_phy_offset());
         let lag_bytes = self
             .store
             .written_offset()
@@ -600,35 +607,44 @@ fn install_store_hooks(
 
 /// Creates the Raft member from the log and the state file.
 ///
-/// Also returns the shared position up to which clients see the log. The caller advances it, and
-/// the state file saves it as the committed position.
+/// Also returns the log position up to which clients may see messages. The caller and the state
+/// file share that position: the caller advances it, and the state file saves it as the committed
+/// position.
 fn open_member(
     broker: &BrokerState,
-    prepared: &DLedgerStartupState,
+    startup_state: &DLedgerStartupState,
     config: &DLedgerConfig,
-    gate: Arc<RaftProposalGate>,
+    proposal_gate: Arc<RaftProposalGate>,
     sync_flush: bool,
 ) -> io::Result<(RaftMember<RaftCommitLog, RaftStateFile>, Arc<AtomicU64>)> {
     let store = &broker.store;
     let log = RaftCommitLog::new(Arc::clone(store), sync_flush)?;
-    let committed_phy_offset = prepared.committed_phy_offset.min(store.written_offset());
+    let committed_phy_offset = startup_state
+        .committed_phy_offset
+        .min(store.written_offset());
     let visible_phy_offset = Arc::new(AtomicU64::new(committed_phy_offset));
     let state_file = RaftStateFile::new(
-        &prepared.directory,
+        &startup_state.directory,
         Arc::clone(&visible_phy_offset),
         Arc::clone(store),
         sync_flush,
     );
 
-    // Besides a crash, a replaced log may have lost entries. The state file is in the directory of
-    // the log, so an older copy of that directory lacks both the newer entries and the newer votes.
-    let may_have_lost_entries = prepared.raft_state.as_ref().is_some_and(|state| {
+    // The member may have lost entries in a crash, or because its log was replaced with an older
+    // copy. The state file is in the log's directory, so such a copy also lacks the member's newer
+    // votes.
+    let may_have_lost_entries = startup_state.raft_state.as_ref().is_some_and(|state| {
         store.was_log_replaced()
             || state.may_have_lost(store.last_shutdown(), store.written_offset())
     });
     let settings = RaftSettings {
         id: config.self_id,
-        membership: Membership::of_voters(config.peers.iter().map(|(id, a)| (*id, a.clone()))),
+        membership: Membership::of_voters(
+            config
+                .peers
+                .iter()
+                .map(|(id, address)| (*id, address.clone())),
+        ),
         preferred_leader: config.preferred_leader,
         election_timeout: broker.node.settings.election_timeout.duration(),
         may_have_lost_entries,
@@ -636,17 +652,18 @@ fn open_member(
         election_timeout_seed: fastrand::u64(..),
     };
 
-    let hard_state = match &prepared.raft_state {
+    let hard_state = match &startup_state.raft_state {
         Some(state) => Some(state.hard_state.clone()),
-        None if prepared.is_restored_backup => restored_state(store, &settings.membership),
+        None if startup_state.is_restored_backup => restored_state(store, &settings.membership),
         None => None,
     };
-    let member =
-        RaftMember::new(settings, hard_state, log, state_file, gate).map_err(io::Error::other)?;
+    let member = RaftMember::new(settings, hard_state, log, state_file, proposal_gate)
+        .map_err(io::Error::other)?;
 
-    // From now on the member has a state file, so remove the marker of a restored backup. Otherwise
-    // a member that lost its state file would start as a restored backup again.
-    match fs::remove_file(prepared.directory.join(store::RESTORED)) {
+    // A marker file says that the store was restored from a backup. The member has a state file
+    // now, so remove the marker. Otherwise, if the member lost its state file, it would start as a
+    // restored backup again.
+    match fs::remove_file(startup_state.directory.join(store::RESTORED)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok((member, visible_phy_offset)),
     }
@@ -769,10 +786,11 @@ impl RaftDriver {
         self.watchdog.end();
     }
 
-    /// The event loop of the member. Returns when it is told to stop, or when the member fails.
+    /// The event loop that drives the Raft member. Returns when an event tells the loop to stop, or
+    /// when the member fails.
     ///
-    /// Although it is `async`, it blocks its thread between the waits for events, for example to
-    /// sync the hard state.
+    /// Although this function is `async`, it blocks its thread while it handles events, for example
+    /// to sync Raft's hard state to disk.
     async fn run(&mut self) -> Result<(), RaftMemberError> {
         let membership = self.member.status().membership;
         self.connect(&membership);
@@ -784,7 +802,8 @@ impl RaftDriver {
                 timer.as_mut().reset(next_tick);
             }
 
-            // Handle the events from the other members and from the broker.
+            // Wait for events until the next tick, and handle them. They come from the other
+            // members and from this broker.
             let events = self.inbox.take(timer.as_mut()).await;
             for event in events {
                 if self.handle_event(event)?.is_break() {
@@ -793,26 +812,27 @@ impl RaftDriver {
                 self.process_output().await?;
             }
 
-            // Propose the frames that the send path has appended meanwhile, and advance the Raft
-            // clock.
+            // Producers' sends append entries directly to the log. Propose the new entries to Raft,
+            // and then advance the Raft clock.
             self.member.propose_pending()?;
             let has_ticked = self.run_due_ticks(&mut next_tick)?;
             self.process_output().await?;
 
-            // Tell the watchdog that this thread is alive, and undo its step-down if the thread had
-            // hung.
+            // Tell the watchdog that this thread is alive. If this thread hung earlier, the
+            // watchdog has taken the broker's role away, so restore that role.
             self.watchdog.beat();
             self.restore_role()?;
 
-            // Do the periodic work after a tick. Publish the status then too, or sooner if it has
-            // changed.
+            // After a tick, do the periodic work and publish the member's status. A status that has
+            // changed is published even without a tick.
             let is_status_stale = std::mem::take(&mut self.is_status_stale);
             if has_ticked {
                 self.compact()?;
             }
             if has_ticked || is_status_stale {
                 let status = self.member.status();
-                if has_ticked && self.leader_term.is_some() {
+                let is_leader = self.leader_term.is_some();
+                if has_ticked && is_leader {
                     self.promote_learners(&status)?;
                     self.register_after_peer_returns(&status);
                 }
@@ -894,12 +914,12 @@ impl RaftDriver {
         }
     }
 
-    /// Carries out the decisions of the member: a truncation, a new role, a new commit position, a
-    /// new membership, and the messages to send.
+    /// Carries out the actions that the Raft member has decided on. They can include a truncation
+    /// of the log, a new role, a new commit position, a new membership, and Raft messages to send.
     fn apply_actions(&mut self, actions: RaftPendingActions) -> Result<(), RaftMemberError> {
-        // After a truncation, other messages may take the place of those that are pending. So
-        // answer the pending send requests before the commit position moves, which would report
-        // them as successful.
+        // A truncation may have removed messages whose producers are still waiting for a response.
+        // Answer those producers with "outcome unknown" now. Otherwise the commit position would
+        // later pass their positions, and their sends would be reported as successful.
         if actions.truncated_phy_offset.is_some() {
             self.mark_pending_unknown();
         }
@@ -909,7 +929,8 @@ impl RaftDriver {
             self.change_role(role)?;
         }
 
-        // A replica whose log was emptied has outdated offsets until it has caught up again.
+        // If the log was emptied, this replica's consumer offsets are outdated. Mark the replica as
+        // making its initial copy, until it has caught up again.
         if actions.was_log_reset
             && let Some(broker) = self.broker.upgrade()
         {
@@ -930,8 +951,9 @@ impl RaftDriver {
             self.connect(&membership);
         }
 
-        // Both steps wait for something, so they are retried on every call: a leader for the
-        // messages of earlier leaders, and a follower for its leader's address.
+        // These two steps may not be possible yet, so they are retried on every call. A leader
+        // becomes master only when the messages of earlier leaders are in their queues. A follower
+        // learns its master's address only when the leader has announced it.
         self.try_become_master();
         self.update_master_address();
 

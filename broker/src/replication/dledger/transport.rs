@@ -183,8 +183,9 @@ pub struct RaftPeerTransport {
 }
 
 impl RaftPeerTransport {
-    /// Starts to accept connections. The connections make progress while the caller blocks on
-    /// `runtime`, and end when it is dropped.
+    /// Starts to accept connections from the other members. The transport's tasks run on `runtime`:
+    /// they make progress only while the caller blocks on `runtime`, and they end when `runtime` is
+    /// dropped.
     pub fn start(
         runtime: &runtime::task::Runtime,
         identity: RaftHandshakeMemberInfo,
@@ -192,31 +193,31 @@ impl RaftPeerTransport {
         handler: Arc<dyn RaftTransportEventHandler>,
         tls: Arc<TlsContext>,
     ) -> io::Result<Self> {
-        let handle = runtime.handle().clone();
+        let runtime_handle = runtime.handle().clone();
         let listener = {
             let _runtime_guard = runtime.enter();
             listener.register()?
         };
 
-        let inbound = Arc::<Mutex<InboundRaftConnections>>::default();
+        let inbound_connections = Arc::<Mutex<InboundRaftConnections>>::default();
         let acceptor = Arc::new(RaftConnectionAcceptor {
             identity: identity.clone(),
             handler: Arc::clone(&handler),
-            inbound: Arc::clone(&inbound),
+            inbound: Arc::clone(&inbound_connections),
             warning_throttle: WarningThrottle::default(),
             tls: Arc::clone(&tls),
         });
-        let accept_task = handle.spawn(accept(listener, acceptor));
-        handle.spawn(report_panic(accept_task, Arc::clone(&handler)));
+        let accept_task = runtime_handle.spawn(accept(listener, acceptor));
+        runtime_handle.spawn(report_panic(accept_task, Arc::clone(&handler)));
 
         Ok(Self {
-            runtime: handle,
+            runtime: runtime_handle,
             identity,
             resolver: HostResolver::from_env(),
             tls,
             handler,
             peers: Mutex::default(),
-            inbound,
+            inbound: inbound_connections,
         })
     }
 
@@ -245,8 +246,9 @@ impl RaftPeerTransport {
         }
     }
 
-    /// Starts the tasks that keep the outgoing connections to a member open: one task with its own
-    /// outbox for each channel. Cancelling the returned peer's `stop` token ends them.
+    /// Starts the tasks that keep the outgoing connections to the member `id` open. Each channel
+    /// has its own task and its own outbox. The tasks end when the `stop` token of the returned
+    /// peer is cancelled.
     fn start_peer(&self, id: u64, address: &str) -> OutboundPeer {
         let stop = CancellationToken::new();
         let outboxes = RaftChannelKind::ALL.map(|channel| {
@@ -282,11 +284,14 @@ impl RaftPeerTransport {
         }
     }
 
-    /// Queues a message without waiting; the message may still get lost. `append_frames` appends
-    /// the frames of its entries to the encoded message.
+    /// Queues a message for the member `message.to`, without waiting. A queued message may still
+    /// get lost.
     ///
-    /// Returns `Ok(false)` if the message is dropped because the member is unknown or its outbox is
-    /// full. Fails only if `append_frames` does.
+    /// The log entries of a message are sent as frames after the encoded message. `append_frames`
+    /// must read these frames from the log and append them to the buffer that it is given.
+    ///
+    /// Returns `Ok(true)` if the message was queued. Returns `Ok(false)` if it was dropped, because
+    /// the member is unknown or the member's outbox is full. Fails only if `append_frames` fails.
     pub fn send(
         &self,
         message: &RaftPeerMessage,
@@ -356,9 +361,11 @@ impl PeerConnector {
                     set_socket_options(stream.socket());
 
                     // Drop the messages that were queued while there was no connection, because
-                    // they are stale. Then send new ones until the connection breaks.
+                    // they are stale. Then send the greeting, followed by new messages until the
+                    // connection breaks.
                     self.outbox.clear();
-                    if write(&mut stream, &self.greeting).await {
+                    let is_greeting_sent = write(&mut stream, &self.greeting).await;
+                    if is_greeting_sent {
                         send_loop(&mut stream, &self.outbox).await;
                     }
 
@@ -366,9 +373,9 @@ impl PeerConnector {
                     disconnected_at = Instant::now();
                 }
                 Err(error) => {
-                    // Of the two connections to the member, only the control connection logs the
-                    // failure. It waits a while first, because the members of a group start one
-                    // after the other.
+                    // Each channel has its own connection to the member. To avoid duplicate
+                    // warnings, only the control channel logs the failure. A short absence is not
+                    // logged, because the members of a group start one after the other.
                     let should_log = self.channel == RaftChannelKind::Control
                         && disconnected_at.elapsed() >= ABSENT_AFTER;
                     if should_log && log_throttle.record_failure(Instant::now(), &error.to_string())
@@ -502,12 +509,13 @@ impl InboundRaftConnections {
         }
     }
 
-    /// Registers a connection after its greeting as the current one of member `id` on this channel,
-    /// and returns the receive budget for its messages.
+    /// Registers a connection whose greeting has arrived. It becomes the current connection of the
+    /// member `id` on `channel`. Returns the receive budget, which limits the memory for the
+    /// member's messages.
     ///
-    /// Returns `None` if the connection must close: either it was evicted while it waited for its
-    /// greeting, or a later connection of the same member and channel has already sent its
-    /// greeting.
+    /// Returns `None` if the connection must close. That is the case if it was evicted from
+    /// `awaiting_handshake`, or if a newer connection of the same member and channel is already
+    /// established.
     fn complete_handshake(
         &mut self,
         accept_sequence: u64,
@@ -520,26 +528,26 @@ impl InboundRaftConnections {
             .position(|c| c.accept_sequence == accept_sequence)?;
         let connection = self.awaiting_handshake.remove(index)?;
 
-        let key = (id, channel);
+        let member_and_channel = (id, channel);
         let is_superseded = self
             .established
-            .get(&key)
+            .get(&member_and_channel)
             .is_some_and(|c| c.accept_sequence > accept_sequence);
         if is_superseded {
             return None;
         }
 
-        // Close the previous connection, which may have broken without this member noticing.
-        if let Some(previous) = self.established.remove(&key) {
+        // Close the member's previous connection. It may have broken without this broker noticing.
+        if let Some(previous) = self.established.remove(&member_and_channel) {
             previous.stop.cancel();
         }
         let is_known_peer = self.peer_ids.contains(&id);
         if !is_known_peer {
             self.make_room_for_unknown_peer();
         }
-        self.established.insert(key, connection);
+        self.established.insert(member_and_channel, connection);
 
-        // All unknown ids share one budget, so that they cannot use unlimited memory.
+        // All unknown peers share one budget, so that they cannot use unlimited memory.
         let budget_id = if is_known_peer { id } else { UNKNOWN_PEER_ID };
         let budget = self
             .receive_budgets
@@ -715,7 +723,9 @@ async fn read_greeting(
     Ok(handshake::decode(&fields).ok_or(RaftPeerHandshakeError::Incomplete)?)
 }
 
-/// Reads and checks the greeting of an accepted connection, and then receives its messages.
+/// Serves a connection from another member: reads and checks the member's greeting, and then
+/// receives messages until the connection ends. `accept_sequence` numbers the connections in the
+/// order in which they were accepted.
 async fn serve_connection(
     stream: TcpStream,
     acceptor: &RaftConnectionAcceptor,
@@ -723,7 +733,8 @@ async fn serve_connection(
 ) -> Result<(), RaftPeerDisconnectReason> {
     set_socket_options(&stream);
 
-    // The TLS handshake and the greeting share one timeout. The TLS context logs its own errors.
+    // The TLS handshake and the greeting share one timeout. A TLS error is replaced by a generic
+    // error here, because `accept_peer_or_log` has already logged it.
     let receive_greeting = async {
         let tls_stream = acceptor
             .tls
@@ -734,9 +745,11 @@ async fn serve_connection(
         let greeting = read_greeting(&mut stream).await?;
         Ok::<_, RaftPeerDisconnectReason>((stream, greeting))
     };
-    let (mut stream, (caller, channel)) = timeout(HANDSHAKE_TIMEOUT, receive_greeting)
+    let greeting_result = timeout(HANDSHAKE_TIMEOUT, receive_greeting)
         .await
-        .map_err(|_| RaftPeerHandshakeError::Timeout)??;
+        .map_err(|_| RaftPeerHandshakeError::Timeout)?;
+    let (mut stream, greeting) = greeting_result?;
+    let (caller, channel) = greeting;
 
     if caller.dledger_group != acceptor.identity.dledger_group {
         return Err(RaftPeerHandshakeError::WrongGroup(caller.dledger_group).into());
@@ -750,13 +763,15 @@ async fn serve_connection(
         .on_handshake(&caller)
         .map_err(RaftPeerHandshakeError::SegmentSize)?;
 
+    // Register the connection. In return it gets a receive budget, which limits the memory for its
+    // messages.
     let budget = acceptor
         .inbound
         .lock()
         .complete_handshake(accept_sequence, caller.id, channel);
 
-    // Without a budget, the connection has been evicted or replaced by a newer one, so it just
-    // ends.
+    // A connection gets no budget if it was evicted while it waited for the greeting, or if a newer
+    // connection has replaced it. Such a connection ends without an error.
     match budget {
         Some(budget) => {
             receive_messages(&mut stream, caller.id, channel, &budget, &*acceptor.handler).await
@@ -786,8 +801,9 @@ async fn read_bytes(stream: &mut (impl AsyncRead + Unpin), length: usize) -> io:
 /// Reads the messages of the member `id` and passes them to `handler`, until the connection breaks
 /// or a message is invalid.
 ///
-/// On the wire, each message consists of its length (4 bytes), the length of its frames (4 bytes),
-/// the encoded message, and its frames. It is read only when the member's `budget` has room for it.
+/// On the wire, a message consists of four parts: the length of the encoded message (4 bytes), the
+/// length of the frames (4 bytes), the encoded message, and the frames, which hold its log entries.
+/// The last two parts are read only when the member's `budget` has room for them.
 async fn receive_messages(
     stream: &mut BufReader<MaybeTlsStream>,
     id: u64,
@@ -809,9 +825,9 @@ async fn receive_messages(
             return Err(invalid_message());
         }
 
-        // Wait until the budget has room for the memory that this message will use. A decoded
-        // message is less than twice as long as its encoding. A message larger than the whole
-        // budget is charged only that much, so that it does not wait forever.
+        // Wait until the budget has room for the memory that this message will use. The decoded
+        // message needs less than twice the size of the encoded one. The charge is capped at the
+        // size of the whole budget, because a larger charge would wait forever.
         let memory_bytes = MESSAGE_OVERHEAD_BYTES + 2 * message_len + frames_len as usize;
         let charged_bytes = memory_bytes.min(receive_budget_bytes(channel));
         let permit = Arc::clone(budget)
@@ -819,8 +835,8 @@ async fn receive_messages(
             .await
             .map_err(io::Error::other)?;
 
-        // The message must match its connection (sender and channel) and the announced length of
-        // its frames.
+        // The message must have the sender and the channel of this connection. It must also state
+        // the same length of its frames as `frames_len`.
         let message = RaftPeerMessage::decode(&read_bytes(stream, message_len).await?)
             .filter(|m| m.from == id && m.frames_len() == u64::from(frames_len))
             .filter(|m| RaftChannelKind::of(m.kind) == channel)

@@ -144,8 +144,8 @@ impl SlavePoll {
     /// counts as responding unless the comparison has failed.
     fn record_comparison(&mut self, address: String, comparison: SlaveLogComparison) {
         match comparison {
-            // An Apache slave cannot send its log back to the master, so its response is all that
-            // can be expected.
+            // An Apache slave cannot send its log back to the master, so it is only counted as
+            // responding.
             SlaveLogComparison::Apache => {
                 self.responding_slaves += 1;
                 self.apache_slaves.push(address);
@@ -158,10 +158,12 @@ impl SlavePoll {
             SlaveLogComparison::Matching(info) => {
                 self.responding_slaves += 1;
                 self.rocketcluster_slaves.push(address.clone());
-                let is_longest = self
-                    .longest_log_slave
-                    .as_ref()
-                    .is_none_or(|(_, other)| info.confirm_offset > other.confirm_offset);
+                let is_longest =
+                    self.longest_log_slave
+                        .as_ref()
+                        .is_none_or(|(_, longest_so_far)| {
+                            info.confirm_offset > longest_so_far.confirm_offset
+                        });
                 if is_longest {
                     self.longest_log_slave = Some((address, *info));
                 }
@@ -169,7 +171,8 @@ impl SlavePoll {
             SlaveLogComparison::Unknown(error) => {
                 tracing::warn!(address, %error, "cannot compare the log with that of a slave");
 
-                // To be safe, treat the slave as diverged, so that its progress is not copied.
+                // To be safe, treat the slave as diverged, so that its consumer offsets are not
+                // copied to this broker.
                 self.rocketcluster_slaves.push(address.clone());
                 self.diverged_slaves.push(address);
                 self.has_log_comparison_error = true;
@@ -304,20 +307,20 @@ impl<'a> CatchUp<'a> {
         }
     }
 
-    /// Polls the slaves, and copies back their log and metadata, until this broker has caught up or
-    /// may give up waiting. Returns the last poll.
+    /// Polls the slaves and copies back their log and metadata. Repeats that until this broker has
+    /// caught up, or is allowed to stop waiting. Returns the result of the last poll.
     async fn run(mut self) -> SlavePoll {
-        let node = self.node;
-        let config = &node.broker.node.settings.raw_config;
+        let context = self.node;
+        let config = &context.broker.node.settings.raw_config;
         loop {
-            let poll = poll_slaves(node).await;
+            let poll = poll_slaves(context).await;
             let mut problem = poll.summary();
             let mut is_caught_up = self.has_enough_responses(&poll);
 
-            // Copy back what this broker lacks from the slave with the longest log: first the log,
-            // and then the metadata.
-            if let Some((address, info)) = &poll.longest_log_slave {
-                match self.recover_log(address, info).await {
+            // The slave with the longest log may have data that this broker lacks. Copy that data
+            // back: first the log, and then the metadata.
+            if let Some((address, slave_info)) = &poll.longest_log_slave {
+                match self.recover_log(address, slave_info).await {
                     // The slave has nothing that is missing here.
                     Ok(0) => {}
                     // Some bytes were copied. Poll again, because another slave may have even more.
@@ -327,14 +330,16 @@ impl<'a> CatchUp<'a> {
                         problem = format!("{address} is ahead, but: {error}");
                     }
                 }
-                if is_caught_up && let Err(reason) = self.recover_metadata(address, info).await {
+                if is_caught_up
+                    && let Err(reason) = self.recover_metadata(address, slave_info).await
+                {
                     is_caught_up = false;
                     problem = reason;
                 }
             }
 
-            // A broker that started without its log has caught up only when it has a slave's whole
-            // log.
+            // If this broker started without its log, it has caught up only once it has the whole
+            // log of a slave.
             let is_log_missing = self.is_log_missing(&poll);
             if is_caught_up && !is_log_missing {
                 return poll;
@@ -545,9 +550,10 @@ pub(super) async fn registered_members(
 }
 
 /// Asks the name servers for the slaves, and compares the log of each slave with this broker's log.
-async fn poll_slaves(node: &HaContext) -> SlavePoll {
+async fn poll_slaves(context: &HaContext) -> SlavePoll {
     let mut poll = SlavePoll::default();
-    let Some(slaves) = registered_slaves(&node.broker, node.namesrv_client.clone()).await else {
+    let Some(slaves) = registered_slaves(&context.broker, context.namesrv_client.clone()).await
+    else {
         return poll;
     };
     poll.name_server_answered = true;
@@ -556,12 +562,12 @@ async fn poll_slaves(node: &HaContext) -> SlavePoll {
     // All slaves are asked at the same time, so that an unreachable one costs only one timeout.
     let mut comparisons = JoinSet::new();
     for client_address in slaves.into_keys() {
-        // Name servers return addresses for clients, which may be unreachable from here. So use the
-        // slave's address for brokers if it is known.
-        let broker_address = node.broker.replicas.address_for_brokers(&client_address);
+        // The name servers return the address that clients use, which this broker may be unable to
+        // reach. So prefer the address that the slave has for other brokers, if it is known.
+        let broker_address = context.broker.replicas.address_for_brokers(&client_address);
         let address = broker_address.unwrap_or(client_address);
-        let broker = Arc::clone(&node.broker);
-        let client = node.client.clone();
+        let broker = Arc::clone(&context.broker);
+        let client = context.client.clone();
         runtime::task::spawn_in(&mut comparisons, async move {
             let result = divergence::compare_with_slave(&broker, &client, &address).await;
             (address, result)
@@ -583,31 +589,34 @@ async fn poll_slaves(node: &HaContext) -> SlavePoll {
     poll
 }
 
-/// Prepares to copy a slave's log, and returns whether that log continues this broker's log. An
-/// empty log is first moved to the position at which the slave's log begins.
+/// Prepares to copy the log of the slave at `address`, and returns whether the slave's log
+/// continues this broker's log.
+///
+/// If this broker's log is empty, it is set to begin at the same position as the slave's log.
 pub(super) async fn prepare_recovery(
-    node: &HaContext,
+    context: &HaContext,
     address: &str,
-    info: &PeerReplicationInfo,
+    slave_info: &PeerReplicationInfo,
 ) -> Result<bool, ReplicationError> {
-    let store = &node.broker.store;
-    slave::check_segment_size(store, address, info.segment_size)?;
+    let store = &context.broker.store;
+    slave::check_segment_size(store, address, slave_info.segment_size)?;
     if is_empty(store) {
-        slave::begin_at(store, info.min_phy_offset).await?;
+        slave::begin_at(store, slave_info.min_phy_offset).await?;
         return Ok(true);
     }
 
     let slave_log = PeerLogClient {
-        client: &node.client,
+        client: &context.client,
         address,
     };
-    let equal_until = match divergence::compare(store, &slave_log, info).await? {
+    let equal_until = match divergence::compare(store, &slave_log, slave_info).await? {
         CommitLogComparison::Same => return Ok(true),
         CommitLogComparison::SameUntil(position) => Some(position),
         CommitLogComparison::NothingInCommon => None,
     };
 
-    // The master's log is the valid one. The slave will truncate its own where they differ.
+    // The two logs differ. This broker is the master, so its log is the valid one. The slave will
+    // truncate its own log at the first difference.
     tracing::warn!(
         address,
         equal_until,
@@ -617,17 +626,17 @@ pub(super) async fn prepare_recovery(
 }
 
 /// Copies the part of a slave's log that lies past the end of this broker's log. Returns the number
-/// of copied bytes, which is 0 if the slave's log does not continue this one.
+/// of copied bytes, which is 0 if the slave's log does not continue this broker's log.
 ///
 /// Fails if the copy ends before the slave's confirmed offset. The complete messages that were
 /// copied until then are kept.
 async fn recover_log_tail(
-    node: &HaContext,
+    context: &HaContext,
     address: &str,
-    info: &PeerReplicationInfo,
+    slave_info: &PeerReplicationInfo,
 ) -> Result<u64, ReplicationError> {
-    let store = &node.broker.store;
-    if !prepare_recovery(node, address, info).await? {
+    let store = &context.broker.store;
+    if !prepare_recovery(context, address, slave_info).await? {
         return Ok(0);
     }
 
@@ -635,19 +644,21 @@ async fn recover_log_tail(
     tracing::warn!(
         address,
         from,
-        to = info.confirm_offset,
+        to = slave_info.confirm_offset,
         "copying missing messages back from a slave"
     );
-    let mut stream = slave::connect(node, &info.ha_address, true).await?;
+    let is_rocketcluster = true;
+    let mut stream = slave::connect(context, &slave_info.ha_address, is_rocketcluster).await?;
     let copy_result = slave::copy(
-        node,
+        context,
         &mut stream,
         HaStreamStartPosition::Exactly(from),
-        Some(info.confirm_offset),
+        Some(slave_info.confirm_offset),
     )
     .await;
 
-    // The copy may have ended in the middle of a message. Remove that part, even after an error.
+    // The copy may have ended in the middle of a message. Remove that incomplete message, even if
+    // the copy has failed.
     let last_message_end = store.confirm_offset();
     if last_message_end < store.written_offset() {
         let blocking_store = Arc::clone(store);
@@ -656,7 +667,7 @@ async fn recover_log_tail(
 
     let copied_bytes = store.written_offset().saturating_sub(from);
     match copy_result {
-        Ok(()) if store.written_offset() >= info.confirm_offset => Ok(copied_bytes),
+        Ok(()) if store.written_offset() >= slave_info.confirm_offset => Ok(copied_bytes),
         Ok(()) => Err(ReplicationError::ClosedBySlave),
         Err(reason) => Err(reason),
     }

@@ -53,7 +53,7 @@ pub(super) async fn run(node: &HaContext, failover: &FailoverService) {
                 runner.lead(*epoch).await;
                 runner.step_down().await;
             }
-            AssignedReplicaRole::Follow(epoch, master) => drop(runner.follow(*epoch, master).await),
+            AssignedReplicaRole::Follow(epoch, master) => runner.follow(*epoch, master).await,
         }
     }
 }
@@ -65,6 +65,14 @@ enum BeginMasterEpochOutcome {
     /// Slaves may copy the log, but the epoch is not on disk and must stay without records.
     Unsaved(io::Error),
     /// The member has got another assignment meanwhile.
+    Reassigned,
+}
+
+/// Why one attempt to follow the master has ended.
+enum FollowAttemptEnd {
+    /// The connection could not be established, or has ended.
+    Failed(ReplicationError),
+    /// The controller has given the member another assignment.
     Reassigned,
 }
 
@@ -108,8 +116,10 @@ impl AssignmentRunner<'_> {
         self.failover.member().successor().is_some()
     }
 
-    /// Serves as the master of the epoch, and then hands the role over. Returns `Some` when this
-    /// member has resigned, and `None` if the controller has given it another assignment.
+    /// Serves as the master of `epoch`, and then hands the master role over to a successor.
+    ///
+    /// Returns `Some(())` once this member has resigned. Returns `None` if the controller gives the
+    /// member another assignment first; each `?` below is such an early return.
     async fn lead(&mut self, epoch: u64) -> Option<()> {
         match self.begin_epoch(epoch).await {
             Ok(BeginMasterEpochOutcome::Saved) => {}
@@ -124,16 +134,17 @@ impl AssignmentRunner<'_> {
             Ok(BeginMasterEpochOutcome::Reassigned) => return None,
             Err(reason) => {
                 tracing::warn!(epoch, %reason, "cannot begin to serve as master");
-                // Wait for the next assignment, which follows when the member resigns after its
-                // timeout.
+                // Do nothing until the assignment changes. A member that fails to begin its epoch
+                // resigns after a timeout, which leads to a new assignment.
                 return self.unless_reassigned(std::future::pending()).await;
             }
         }
 
         self.wait_log_confirmed(epoch).await?;
 
-        // The gate is still closed if a successor appeared before the log was confirmed. In that
-        // case this member hands over without ever serving.
+        // The store's gate, which admits appends, opens when the log is confirmed. If a successor
+        // appeared before that, the gate is still closed, and this member hands over without ever
+        // serving.
         if self.ha_context.broker.store.gate_is_open() {
             self.serve(epoch).await;
         }
@@ -204,18 +215,18 @@ impl AssignmentRunner<'_> {
         }
     }
 
-    /// Begins an epoch on the member that was elected for it: drops a partial last record, syncs
-    /// the log, saves the epoch, and lets slaves connect.
+    /// Begins an epoch in which this member is the elected master: removes a partial record from
+    /// the end of the log, syncs the log, saves the epoch, and lets slaves connect.
     ///
-    /// A member with a full disk is elected only if no other member has the whole log. So it lets
-    /// slaves connect even if it fails to save the epoch, and the outcome is then
-    /// [`BeginMasterEpochOutcome::Unsaved`].
+    /// Saving the epoch can fail because the disk is full. A member with a full disk is elected
+    /// only if no other member has the whole log. So the member still lets slaves connect and copy
+    /// the log, and returns [`BeginMasterEpochOutcome::Unsaved`].
     async fn begin_epoch(&self, epoch: u64) -> Result<BeginMasterEpochOutcome, ReplicationError> {
         slave::wait_persisted(self.ha_context).await?;
 
-        // Make the log end with a whole record, and sync it. The result is the range of the log, or
-        // `None` if the sync times out.
-        let flush = self.with_store(|store| {
+        // Make the log end with a whole record, and sync the log. The closure returns the range of
+        // positions in the log, or `None` if the sync times out.
+        let trim_and_sync = self.with_store(|store| {
             store.hold_confirm();
             store.follow_log()?;
             let end = store.last_record_end()?;
@@ -225,7 +236,7 @@ impl AssignmentRunner<'_> {
             let is_synced = store.wait_flushed(end, FLUSH_TIMEOUT);
             Ok(is_synced.then(|| store.min_phy_offset()..end))
         });
-        let log_range = flush.await?.ok_or(ReplicationError::FlushTimeout)?;
+        let log_range = trim_and_sync.await?.ok_or(ReplicationError::FlushTimeout)?;
 
         // Add the epoch to the member's history. This fails if the assignment has changed.
         let failover = self.failover;
@@ -234,8 +245,9 @@ impl AssignmentRunner<'_> {
             return Ok(BeginMasterEpochOutcome::Reassigned);
         }
 
-        // Lead if the epoch is saved. If it is not, lead only to let slaves copy the log: the
-        // member must be unfit to serve (its disk is full), and its log id must survive a restart.
+        // Start leading, which lets slaves connect. If the epoch could not be saved, lead only so
+        // that slaves can copy the log. That requires a member that is unfit to serve clients (its
+        // disk is full), and whose log id is already saved.
         let save_result = failover.save().await;
         if save_result.is_ok() || (!self.may_lead() && failover.is_log_id_saved().await) {
             failover.member().lead(epoch, failover.now());
@@ -253,7 +265,7 @@ impl AssignmentRunner<'_> {
     /// Gives the broker the master role for this epoch, unless the epoch ends meanwhile.
     async fn serve(&self, epoch: u64) {
         let broker = &self.ha_context.broker;
-        let blocking_broker = Arc::clone(broker);
+        let broker_for_thread = Arc::clone(broker);
         let election_reason = self
             .failover
             .member()
@@ -262,16 +274,17 @@ impl AssignmentRunner<'_> {
 
         let prepare = move || {
             // Only a clean election guarantees that this log has every acknowledged message. After
-            // any other, consumers may have read past its end, so mark its tail as lost.
+            // an unclean election, consumers may already have read messages that this log lacks. So
+            // record that the tail of the log may be lost.
             let is_clean_election = election_reason.is_some_and(|reason| reason.is_clean());
-            if !is_clean_election && !super::divergence::is_empty(&blocking_broker.store) {
-                blocking_broker.store.mark_lost_tail();
+            if !is_clean_election && !super::divergence::is_empty(&broker_for_thread.store) {
+                broker_for_thread.store.mark_lost_tail();
             }
-            Leadership::of(&blocking_broker).prepare()
+            Leadership::of(&broker_for_thread).prepare()
         };
 
-        // Preparing may block. If it panics, pass the panic on: that ends the heartbeats too, so
-        // that another member is elected.
+        // `prepare` may block, so it runs on another thread. If it panics, resume the panic here.
+        // The panic also ends this member's heartbeats, so the controller elects another member.
         let prepared = spawn_blocking(prepare)
             .await
             .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
@@ -294,11 +307,11 @@ impl AssignmentRunner<'_> {
     }
 
     /// Hands the master role over: stops accepting requests, lets the slaves copy the rest of the
-    /// log, including the last consumer offsets, and resigns. Returns `None` if the assignment
-    /// changes first.
+    /// log, and resigns. Returns `Some(())` after the resignation, or `None` if the controller
+    /// gives this member another assignment first.
     ///
     /// The resignation waits until each slave has either copied the log or left the in-sync set. If
-    /// all have left it, this member may be elected again.
+    /// all slaves have left the set, this member may be elected again.
     async fn hand_over(&mut self, epoch: u64) -> Option<()> {
         let broker = &self.ha_context.broker;
         let failover = self.failover;
@@ -312,8 +325,9 @@ impl AssignmentRunner<'_> {
         tracing::info!(epoch, successor, "handing the role of master over");
         Leadership::of(broker).begin_handover(self.broker_id());
 
-        // Write the last offsets to the log, close the gate so that nothing more is appended, and
-        // wait until the whole log is confirmed and all send requests are answered.
+        // Drain the broker. First append the latest consumer offsets to the log (`tick`). Then
+        // close the store's gate, so that nothing more is appended. Finally wait until the whole
+        // log is confirmed and all send requests are answered.
         let drain = async {
             let state_log = Arc::clone(&broker.state_log);
             let _ = spawn_blocking(move || state_log.tick()).await;
@@ -325,10 +339,12 @@ impl AssignmentRunner<'_> {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        // Limit the wait, because a disk that is full or hangs may never write the rest of the log.
-        // The messages in that part are then not acknowledged.
-        let limit = broker.node.settings.election_timeout.duration() / 2;
-        let drain_result = self.unless_reassigned(timeout(limit, drain)).await?;
+        // Limit the time of the drain, because a full or hanging disk may never write the rest of
+        // the log. The unwritten messages are then not acknowledged.
+        let drain_timeout = broker.node.settings.election_timeout.duration() / 2;
+        let drain_result = self
+            .unless_reassigned(timeout(drain_timeout, drain))
+            .await?;
         if drain_result.is_err() {
             tracing::warn!("the end of the log is not confirmed yet: the handover takes longer");
 
@@ -354,29 +370,30 @@ impl AssignmentRunner<'_> {
     }
 
     /// Copies the master's log, and reconnects with exponential backoff whenever the connection
-    /// ends. Returns only when the assignment changes, and then returns `None`.
-    async fn follow(&mut self, epoch: u64, master: &ReplicaAddresses) -> Option<()> {
-        let node = self.ha_context;
+    /// ends. Returns only when the controller gives this member another assignment.
+    async fn follow(&mut self, epoch: u64, master: &ReplicaAddresses) {
+        let context = self.ha_context;
         let failover = self.failover;
-        let ha_client = &node.broker.ha_client;
+        let ha_client = &context.broker.ha_client;
         ha_client.set_disconnected("a new master was elected".to_owned());
 
         let mut retry_delay = FIRST_RETRY_DELAY;
         let mut outage_started_at = Instant::now();
         let mut log_throttle = LogThrottle::default();
         loop {
-            let previous_end = node.broker.store.appended_offset();
+            let log_end_before_attempt = context.broker.store.appended_offset();
             let attempt_started_at = Instant::now();
 
-            // Follow the master until the connection ends. It counts as having worked if it was
-            // established, and either delivered data or stayed open for a while.
+            // Follow the master until the connection ends. The connection counts as working if it
+            // was established, and then either delivered data or stayed open for a while.
             let outcome = self.follow_once(epoch, master).await;
             let was_working = ha_client.status().connected
-                && (node.broker.store.appended_offset() > previous_end
+                && (context.broker.store.appended_offset() > log_end_before_attempt
                     || attempt_started_at.elapsed() > MAX_RETRY_DELAY);
-            let Some(error) = outcome else {
+            let FollowAttemptEnd::Failed(error) = outcome else {
+                // The assignment has changed.
                 ha_client.set_disconnected(ReplicationError::EpochEnded.to_string());
-                return None;
+                return;
             };
 
             // The end of a working connection starts a new outage. Failed attempts are logged only
@@ -398,103 +415,119 @@ impl AssignmentRunner<'_> {
             ha_client.set_disconnected(reason);
             failover.member().master_disconnected(epoch, is_refused);
             if retry_delay < MAX_RETRY_DELAY {
-                // Report the first few failures at once. The controller may know a newer master, or
-                // may be waiting for this report to elect one.
+                // Report the first few failures to the controller at once. The controller may know
+                // a newer master, or may need this report before it elects a new master.
                 failover.report_now();
             }
 
-            self.unless_reassigned(sleep(retry_delay)).await?;
+            let is_reassigned = self.unless_reassigned(sleep(retry_delay)).await.is_none();
+            if is_reassigned {
+                return;
+            }
             retry_delay = (retry_delay * 2).min(MAX_RETRY_DELAY);
         }
     }
 
-    /// Connects to the master once, aligns this broker's log with the master's, and copies the
-    /// rest. Returns the error that ended the attempt, or `None` if the assignment has changed.
-    async fn follow_once(
-        &mut self,
-        epoch: u64,
-        master: &ReplicaAddresses,
-    ) -> Option<ReplicationError> {
-        let node = self.ha_context;
+    /// Connects to the master once, truncates this broker's log to a prefix of the master's log,
+    /// and copies the rest of the master's log. Returns why the attempt has ended.
+    async fn follow_once(&mut self, epoch: u64, master: &ReplicaAddresses) -> FollowAttemptEnd {
+        let context = self.ha_context;
         let failover = self.failover;
-        let broker = &node.broker;
-        let address = &master.for_brokers;
+        let broker = &context.broker;
+        let master_address = &master.for_brokers;
 
-        let request = peer::fetch_elected_master_info(&node.client, address, epoch);
-        let info = match self.unless_reassigned(request).await? {
-            Ok(info) => info,
-            Err(error) => return Some(error),
+        let request = peer::fetch_elected_master_info(&context.client, master_address, epoch);
+        let master_info = match self.unless_reassigned(request).await {
+            Some(Ok(master_info)) => master_info,
+            Some(Err(error)) => return FollowAttemptEnd::Failed(error),
+            None => return FollowAttemptEnd::Reassigned,
         };
 
-        // Aligning changes the log, so a new assignment must not cancel it.
-        let align_result = self.align(address, &info).await;
+        // `align` may truncate the log, so it runs outside of `unless_reassigned`, which could
+        // cancel it halfway.
+        let align_result = self.align(master_address, &master_info).await;
 
-        // Copying may be cancelled at any time. Meanwhile `poll_master_end` keeps asking for the
-        // end of the master's log, and never returns.
+        // Copying may be cancelled at any time.
         let copy = async {
             align_result?;
-            let mut stream = slave::connect(node, &master.replication, true).await?;
+            // An elected master is never an Apache broker.
+            let is_rocketcluster = true;
+            let mut stream = slave::connect(context, &master.replication, is_rocketcluster).await?;
             let start = HaStreamStartPosition::Member(ReplicaHandshake {
                 master_epoch: epoch,
                 replica_id: failover.member().id(),
                 max_phy_offset: broker.store.appended_offset(),
             });
-            slave::record_connection(node, &master.replication, true);
+            // Copy without an end position.
+            let copy_until = None;
+            slave::record_connection(context, &master.replication, is_rocketcluster);
             broker
                 .ha_client
-                .update(|ha_client| ha_client.master_max_offset = Some(info.written_offset));
+                .update(|ha_client| ha_client.master_max_offset = Some(master_info.written_offset));
+
+            // During the copy, `poll_master_end` keeps asking for the end of the master's log, to
+            // measure the lag. It never returns.
             tokio::select! {
-                copy_result = slave::copy(node, &mut stream, start, None) => copy_result,
-                () = slave::poll_master_end(node, Some(address), true) => Ok(()),
+                copy_result = slave::copy(context, &mut stream, start, copy_until) => copy_result,
+                () = slave::poll_master_end(context, Some(master_address), is_rocketcluster) => Ok(()),
             }
         };
 
         // Copying ends without an error only if the master has closed the connection.
-        let copy_result: Result<(), ReplicationError> = self.unless_reassigned(copy).await?;
+        let copy_result: Option<Result<(), ReplicationError>> = self.unless_reassigned(copy).await;
         match copy_result {
-            Ok(()) => Some(ReplicationError::ClosedByMaster),
-            Err(error) => Some(error),
+            Some(Ok(())) => FollowAttemptEnd::Failed(ReplicationError::ClosedByMaster),
+            Some(Err(error)) => FollowAttemptEnd::Failed(error),
+            None => FollowAttemptEnd::Reassigned,
         }
     }
 
-    /// Truncates this broker's log to a prefix of the master's log, and adopts the master's epochs.
+    /// Truncates this broker's log to a prefix of the master's log, and adopts the master's epoch
+    /// history. `master_info` is what the master at `master_address` has reported about its log.
     async fn align(
         &self,
-        address: &str,
-        info: &PeerReplicationInfo,
+        master_address: &str,
+        master_info: &PeerReplicationInfo,
     ) -> Result<(), ReplicationError> {
-        let node = self.ha_context;
+        let context = self.ha_context;
         let failover = self.failover;
-        let broker = &node.broker;
-        slave::check_identity(node, address, info)?;
+        let broker = &context.broker;
+        slave::check_identity(context, master_address, master_info)?;
         failover
             .member()
-            .master_answered(info.epochs.highest(), failover.now());
+            .master_answered(master_info.epochs.highest(), failover.now());
 
-        // Bring the log to rest: persist what was received, and switch the store to following.
+        // Fail if the store cannot be written. A full disk is tolerated while its reserve has room.
         let priority = store::AppendPriority::Essential;
-        broker.store.check_writable(priority, || 0)?;
-        slave::wait_persisted(node).await?;
+        let bytes_to_append = || 0;
+        broker.store.check_writable(priority, bytes_to_append)?;
+
+        // Make sure that the log no longer changes: write what was received from the previous
+        // master, and switch the store to follower mode.
+        slave::wait_persisted(context).await?;
         broker.store.hold_confirm();
         self.with_store(MessageStore::follow_log).await?;
 
-        // Find the end of the common prefix from the epochs, and save a copy of the bytes after it.
-        // If the epochs cannot tell, keep the whole log until the checksums are compared below.
+        // Compare the two epoch histories to find where the logs diverge. If the histories do not
+        // show that, keep the whole log for now; `slave::align` compares checksums below.
         let log_start = broker.store.min_phy_offset();
         let log_end = broker.store.written_offset();
         let common_end = failover
             .member()
-            .common_end(log_end, &info.epochs, info.written_offset)
+            .common_end(log_end, &master_info.epochs, master_info.written_offset)
             .unwrap_or(log_end)
             .max(log_start);
+
+        // Save the bytes that will be truncated to a file, for manual recovery.
         if common_end < log_end {
             failover.keep_truncated(common_end..log_end).await;
         }
 
-        // The whole log is discarded if the truncation would remove the deletion of a topic. That
-        // removes confirmed messages too, so this member must not be elected until it has copied
-        // them again.
-        let kept_end = slave::kept_end(node, common_end);
+        // Normally the log is kept up to `common_end`. But if the truncated part contains the
+        // deletion of a topic, the whole log is discarded, because only a full copy rebuilds that
+        // topic's queues. This member then lacks confirmed messages, and must not be elected until
+        // it has copied them again.
+        let kept_end = slave::kept_end(context, common_end);
         if kept_end < common_end {
             failover.distrust().await?;
         }
@@ -506,15 +539,17 @@ impl AssignmentRunner<'_> {
                 .await?;
         }
 
-        // An empty log is copied from the start, which also rebuilds the queues of deleted topics.
+        // If the log is empty now, it will be copied from the start. That also rebuilds the queues
+        // of deleted topics, so forget that these queues were deleted.
         if kept_end == log_start {
             broker.state_log.forget_deleted_queues();
         }
 
-        // Verify the result by checksums. If the logs have common epochs, one checksum is enough.
-        slave::align(node, address, info).await?;
+        // Verify by checksums that the remaining log is a prefix of the master's log, and truncate
+        // further if it is not.
+        slave::align(context, master_address, master_info).await?;
 
-        if !failover.member().adopt(info.epochs.clone()) {
+        if !failover.member().adopt(master_info.epochs.clone()) {
             return Err(ReplicationError::EpochEnded);
         }
         broker

@@ -114,10 +114,12 @@ fn catch_up_rate(config: &BrokerConfig, lag: u64, growth: u64) -> u64 {
 }
 
 /// Accepts replication connections until the broker stops, and serves each in its own task. At most
-/// [`MAX_SLAVES`] are open at a time.
+/// [`MAX_SLAVES`] connections are open at a time.
 pub(super) async fn accept(context: &HaContext, listener: TcpListener) {
     let mut connection_tasks = ConnectionTaskSet::for_servers(MAX_SLAVES);
     loop {
+        // If `make_room` has evicted a connection, let that connection close its socket before the
+        // next one is accepted.
         connection_tasks.let_replaced_close().await;
         tokio::select! {
             accepted = listener.accept() => match accepted {
@@ -129,9 +131,9 @@ pub(super) async fn accept(context: &HaContext, listener: TcpListener) {
                         continue;
                     };
 
-                    // `make_room` replaces only connections for which `is_slave` is false. All
-                    // tasks run on this thread, so a connection cannot become a slave between that
-                    // check and its replacement.
+                    // At the limit, `make_room` evicts a connection whose `is_slave` returns
+                    // false, that is, whose peer has not begun to replicate. All tasks run on this
+                    // thread, so the peer cannot begin between that check and the eviction.
                     let broker = Arc::clone(&context.broker);
                     let is_slave = move || {
                         broker.replicas.slaves().iter().any(|slave| slave.peer == peer)
@@ -163,14 +165,15 @@ pub(super) async fn tick_loop(context: &HaContext) {
             broker.pending_send_acks.waiting() == 0 && broker.replicas.slaves().is_empty();
         sleep(if is_idle { IDLE_TICK } else { TICK }).await;
 
-        // The growth of the log sets the minimum rate at which slaves catch up.
+        // Measure how fast the log grows. The rate limit for lagging slaves must stay above this
+        // rate, or they would never catch up.
         if sampled_at.elapsed() >= IDLE_TICK {
-            let end = broker.store.written_offset();
+            let log_end = broker.store.written_offset();
             let elapsed_seconds = sampled_at.elapsed().as_secs_f64();
-            let growth = end.saturating_sub(sampled_offset) as f64 / elapsed_seconds;
+            let growth_per_second = log_end.saturating_sub(sampled_offset) as f64 / elapsed_seconds;
             ha.log_growth_bytes_per_second
-                .store(growth as u64, Ordering::Relaxed);
-            sampled_offset = end;
+                .store(growth_per_second as u64, Ordering::Relaxed);
+            sampled_offset = log_end;
             sampled_at = Instant::now();
         }
 
@@ -178,16 +181,17 @@ pub(super) async fn tick_loop(context: &HaContext) {
             continue;
         }
 
-        // Slaves may have fallen out of sync without reporting, so evaluate them again.
+        // A silent slave can fall out of sync as the log grows. `release_acks` checks again which
+        // slaves are in sync, and releases the responses that no longer need to wait.
         release_acks(context);
 
-        // Respond to the requests that have waited for longer than `slaveTimeout`.
+        // Time out the send requests that have waited for longer than `slaveTimeout`.
         let timeout =
             Duration::from_millis(u64::try_from(broker.node.config().slave_timeout).unwrap_or(0));
-        if let Some(cutoff) = Instant::now().checked_sub(timeout) {
+        if let Some(received_before) = Instant::now().checked_sub(timeout) {
             broker
                 .pending_send_acks
-                .expire_replicated(cutoff, broker.replicas.replicated_position());
+                .expire_replicated(received_before, broker.replicas.replicated_position());
         }
     }
 }
@@ -216,8 +220,8 @@ fn release_acks(context: &HaContext) {
 async fn serve(context: &HaContext, stream: TcpStream, peer: SocketAddr) {
     let _ = stream.set_nodelay(true);
 
-    // To detect TLS, wait for the peer's first bytes. This cannot deadlock, because a slave always
-    // speaks first, even without TLS.
+    // Whether the peer uses TLS is detected from its first bytes. Waiting for them cannot deadlock,
+    // because a slave always sends first, even without TLS.
     let idle_timeout = milliseconds(context.broker.node.config().ha_housekeeping_interval);
     let accepted = timeout(
         idle_timeout,
@@ -238,7 +242,7 @@ async fn serve(context: &HaContext, stream: TcpStream, peer: SocketAddr) {
 
     let outcome = run(context, &connection).await;
 
-    // The connection has ended, so responses must no longer wait for this slave.
+    // The connection has ended, so responses to producers must no longer wait for this slave.
     let mut slave = connection.lock();
     if let Some(replica) = slave.replica.take() {
         context.broker.replicas.remove(&replica);
@@ -253,8 +257,8 @@ async fn serve(context: &HaContext, stream: TcpStream, peer: SocketAddr) {
 
     match outcome {
         Ok(()) => tracing::info!(%peer, "the slave closed its connection"),
-        // In controller mode this is no reason to warn: every election ends all connections, and a
-        // slave that stays away shows in the in-sync set.
+        // In controller mode, an ended connection does not deserve a warning, because every
+        // election ends all connections. If a slave does not reconnect, the in-sync set shows that.
         Err(reason)
             if slave.member_session.is_some()
                 || matches!(reason, HaSlaveDisconnectReason::EpochEnded) =>
@@ -287,7 +291,7 @@ pub(super) fn send_new_data(ha: &HaService) {
     }
 }
 
-/// Sends the log and handles reports until the connection ends.
+/// Sends the log to one slave and handles the slave's offset reports, until the connection ends.
 async fn run(
     context: &HaContext,
     connection: &Mutex<HaConnection>,
@@ -295,26 +299,33 @@ async fn run(
     let mut input = [0; 1024];
     let mut tick = interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let mut pause = pin!(sleep_until(Instant::now()));
+
+    // This timer ends a pause of disk reads, which the rate limit imposes. It is awaited only
+    // during such a pause.
+    let mut disk_pause_end = pin!(sleep_until(Instant::now()));
 
     loop {
-        // If the send buffer is drained and the log has more data, refill the buffer: from memory
-        // if possible, or else from disk.
+        // `may_fill` is true if the send buffer is drained and the log has more data. Then refill
+        // the buffer from memory. If the data is no longer in memory, read it from disk.
         let needs_disk_read = {
             let mut slave = connection.lock();
             slave.is_waiting_for_data = false;
             slave.may_fill() && !slave.fill_from_memory()?
         };
         if needs_disk_read && let Some(until) = fill_from_disk(context, connection).await? {
-            pause.as_mut().reset(until);
+            disk_pause_end.as_mut().reset(until);
         }
 
-        // Wait for socket I/O, new log data, the end of a pause, or the next tick.
-        let (is_waiting, is_paused, next_offset) = {
+        // Wait for socket I/O, new log data, the end of a pause of disk reads, or the next tick.
+        let (is_waiting_for_data, are_disk_reads_paused, next_offset) = {
             let mut slave = connection.lock();
             slave.is_waiting_for_data = slave.is_idle();
-            let is_paused = slave.disk_reads_paused_until.is_some();
-            (slave.is_waiting_for_data, is_paused, slave.next_phy_offset)
+            let are_disk_reads_paused = slave.disk_reads_paused_until.is_some();
+            (
+                slave.is_waiting_for_data,
+                are_disk_reads_paused,
+                slave.next_phy_offset,
+            )
         };
         let log_grown = context
             .ha
@@ -332,15 +343,17 @@ async fn run(
                 }
                 (HaSocketIoOutcome::Sent, _) => {}
             },
-            () = log_grown, if is_waiting => {}
-            () = pause.as_mut(), if is_paused => connection.lock().disk_reads_paused_until = None,
+            () = log_grown, if is_waiting_for_data => {}
+            () = disk_pause_end.as_mut(), if are_disk_reads_paused => {
+                connection.lock().disk_reads_paused_until = None;
+            }
             _ = tick.tick() => connection.lock().tick()?,
         }
     }
 }
 
-/// Fills the send buffer with chunks that are read from disk. Returns the time until which the next
-/// disk read must wait, or `None` if it need not wait.
+/// Fills the send buffer with chunks of the log that are read from disk. If the rate limit requires
+/// a pause before the next disk read, returns the end of that pause.
 async fn fill_from_disk(
     context: &HaContext,
     connection: &Mutex<HaConnection>,
@@ -371,23 +384,23 @@ async fn fill_from_disk(
     });
     let (buffer, next_offset) = read_task.await??;
 
-    // Charge the read to the rate limit, which depends on how far this slave lags.
+    // Count the bytes that were read against the rate limit. The allowed rate depends on how far
+    // this slave lags and on how fast the log grows.
     let lag = context
         .broker
         .store
         .written_offset()
         .saturating_sub(next_offset);
-    let growth = context
+    let log_growth_rate = context
         .ha
         .log_growth_bytes_per_second
         .load(Ordering::Relaxed);
-    let rate = catch_up_rate(&config, lag, growth);
-    let paused_until =
-        context
-            .ha
-            .disk_read_limiter
-            .lock()
-            .take(next_offset - start_offset, rate, Instant::now());
+    let allowed_rate = catch_up_rate(&config, lag, log_growth_rate);
+    let paused_until = context.ha.disk_read_limiter.lock().take(
+        next_offset - start_offset,
+        allowed_rate,
+        Instant::now(),
+    );
 
     let mut slave = connection.lock();
     slave.disk_reads_paused_until = paused_until;
@@ -538,30 +551,31 @@ impl HaConnection {
 
         let now_ms = self.ha_context.broker.node.clock.now_ms();
         let was_streaming = self.replica.is_some();
-        let written = self.ha_context.broker.store.written_offset();
+        let log_end = self.ha_context.broker.store.written_offset();
         let replica = match &self.replica {
             Some(replica) => replica,
             None => {
                 self.next_phy_offset =
-                    self.start_position(HaStreamStartPosition::from_report(first_report), written)?;
-                // The report is the end of the slave's log, or the complement of that end. Count
-                // only this as replicated: a stock slave that reports 0 has nothing, even though
-                // its stream begins at the last file.
-                let slave_offset = u64::try_from(first_report).unwrap_or(!first_report as u64);
-                self.add_replica(slave_offset)
+                    self.start_position(HaStreamStartPosition::from_report(first_report), log_end)?;
+                // The first report is the end of the slave's log, or the bitwise complement of that end.
+                // Count only the log up to that end as replicated. The stream may begin later: an Apache slave
+                // that reports 0 has nothing, although its stream begins at the last file.
+                let slave_log_end = u64::try_from(first_report).unwrap_or(!first_report as u64);
+                self.add_replica(slave_log_end)
             }
         };
 
-        // The report that opened the stream was handled above, and is not an acknowledgement.
+        // If this call has opened the stream, the first report is not an acknowledgement. Then
+        // there is an acknowledgement only if a different report followed.
         let has_acknowledgement = was_streaming || last_report != first_report;
         if has_acknowledgement {
             let Some(acked) = u64::try_from(last_report)
                 .ok()
-                .filter(|acked| *acked <= written)
+                .filter(|acked| *acked <= log_end)
             else {
                 return Err(HaSlaveDisconnectReason::ReportOutOfRange {
                     position: last_report,
-                    written,
+                    written: log_end,
                 });
             };
             replica.acked_offset.store(acked, Ordering::Release);
@@ -593,12 +607,15 @@ impl HaConnection {
         self.replica.insert(replica)
     }
 
-    /// In controller mode: handles `bytes` from the slave. See [`Self::handle_reports`] for fixed
-    /// roles.
+    /// Handles `bytes` that a slave has sent in controller mode. They contain *reports*, which are
+    /// signed integers. See [`Self::handle_reports`] for fixed roles.
     ///
-    /// The first [`ReplicaHandshake::REPORTS`] reports of a connection are the handshake. After
-    /// them, a non-negative report acknowledges the log up to that position. A negative report
-    /// echoes a ping: it is the complement of the time, in ms, at which this master sent the ping.
+    /// The first [`ReplicaHandshake::REPORTS`] reports of a connection are the handshake. After the
+    /// handshake:
+    ///
+    /// - A non-negative report acknowledges the log up to that position.
+    /// - A negative report echoes a ping. It is the bitwise complement of the time, in ms, at which
+    ///   this master sent the ping.
     fn handle_member_reports(
         &mut self,
         failover: &FailoverService,
@@ -632,8 +649,9 @@ impl HaConnection {
         let now = failover.now();
         let position =
             reported_position.unwrap_or_else(|| replica.acked_offset.load(Ordering::Relaxed));
-        if position > self.next_phy_offset || echoed_ping_time.is_some_and(|sent_at| sent_at > now)
-        {
+        // A slave cannot acknowledge data or echo a ping that this master has not sent yet.
+        let is_ping_in_future = echoed_ping_time.is_some_and(|sent_at| sent_at > now);
+        if position > self.next_phy_offset || is_ping_in_future {
             return Err(HaSlaveDisconnectReason::ReportAheadOfStream);
         }
 
@@ -641,17 +659,18 @@ impl HaConnection {
         let now_ms = broker.node.clock.now_ms();
         replica.acked_at_ms.store(now_ms, Ordering::Relaxed);
 
-        // Tell the tracker, which may now extend the lease and confirm more of the log.
-        let report = |slaves: &mut SyncStateSetTracker| {
+        // Pass the slave's progress to the tracker of the in-sync set. The tracker may then extend this
+        // master's lease and advance the confirm offset.
+        let record_progress = |tracker: &mut SyncStateSetTracker| {
             if let Some(sent_at) = echoed_ping_time {
-                slaves.confirm_heartbeat(connection_id, sent_at);
+                tracker.confirm_heartbeat(connection_id, sent_at);
             }
-            slaves.report(connection_id, position, written, now)
+            tracker.report(connection_id, position, written, now)
         };
-        let (is_current, _) = failover
-            .with_slaves(epoch, report)
+        let (is_newest_connection, _watermarks) = failover
+            .with_slaves(epoch, record_progress)
             .ok_or(HaSlaveDisconnectReason::EpochEnded)?;
-        if !is_current {
+        if !is_newest_connection {
             return Err(HaSlaveDisconnectReason::Replaced);
         }
         Ok(())
@@ -660,8 +679,11 @@ impl HaConnection {
     /// Completes the handshake of a slave in controller mode, and begins its stream at the end of
     /// the slave's log.
     ///
-    /// Fails unless the peer is another member of the group, this master still leads the epoch that
-    /// the peer names, and this log contains the peer's position.
+    /// Fails unless all of these hold:
+    ///
+    /// - The peer is another member of this broker's group.
+    /// - This broker is still the master of the epoch that the handshake names.
+    /// - This broker's log contains the position at which the slave's log ends.
     fn accept_member(&mut self, failover: &FailoverService) -> Result<(), HaSlaveDisconnectReason> {
         let ReplicaHandshake {
             master_epoch: epoch,
@@ -669,24 +691,24 @@ impl HaConnection {
             max_phy_offset,
         } = ReplicaHandshake::from_reports(&self.handshake_reports)
             .ok_or(HaSlaveDisconnectReason::ControllerModeRequired)?;
-        let written = self.ha_context.broker.store.written_offset();
+        let log_end = self.ha_context.broker.store.written_offset();
 
-        let is_slave = failover.member().state().is_some_and(|state| {
+        let is_other_member = failover.member().state().is_some_and(|state| {
             state.members.contains_key(&replica_id) && state.master != replica_id
         });
-        if !is_slave {
-            // The controller may learn of a new member one heartbeat before this master does, so
-            // this is no fault. `EpochEnded` closes the connection without a warning, and the slave
-            // tries again.
+        if !is_other_member {
+            // This is not a fault: the controller may learn of a new member one heartbeat before
+            // this master does. Return `EpochEnded` because it closes the connection without a
+            // warning. The slave then tries again.
             return Err(HaSlaveDisconnectReason::EpochEnded);
         }
 
-        self.next_phy_offset = self.check_position(max_phy_offset, written)?;
+        self.next_phy_offset = self.check_position(max_phy_offset, log_end)?;
         let now = failover.now();
         let connect = |slaves: &mut SyncStateSetTracker| {
-            slaves.connect(replica_id, max_phy_offset, written, now)
+            slaves.connect(replica_id, max_phy_offset, log_end, now)
         };
-        let (connection_id, _) = failover
+        let (connection_id, _watermarks) = failover
             .with_slaves(epoch, connect)
             .ok_or(HaSlaveDisconnectReason::EpochEnded)?;
         self.member_session = Some((epoch, connection_id));
@@ -707,8 +729,9 @@ impl HaConnection {
         }
     }
 
-    /// Returns the position at which the stream for this slave begins, if this broker's role allows
-    /// it to serve the slave.
+    /// With fixed roles: returns the log position at which the stream to this slave begins.
+    /// `written` is the end of this broker's log. Fails if this broker's role does not allow it to
+    /// serve the slave.
     fn start_position(
         &self,
         start: HaStreamStartPosition,
@@ -717,15 +740,17 @@ impl HaConnection {
         let store = &self.ha_context.broker.store;
         let role = self.ha_context.broker.node.role.current().role;
 
-        // A RocketCluster slave has already compared its log with this one, so it may also copy
-        // from a broker that does not serve as master. A stock slave may copy only from a master.
         let may_serve = match start {
+            // Only a RocketCluster slave asks for an exact position. It has already compared its log with
+            // this broker's log, so it may also copy from a broker that does not serve as master.
             HaStreamStartPosition::Exactly(_) => {
                 role != ReplicaRole::Undecided || self.ha_context.broker.node.accepts_slaves()
             }
+            // An Apache slave may copy only from a master.
             HaStreamStartPosition::LastFile | HaStreamStartPosition::At(_) => {
                 role == ReplicaRole::Master
             }
+            // A slave in controller mode cannot copy from a broker with a fixed role.
             HaStreamStartPosition::Member(_) => false,
         };
         if !may_serve {
@@ -736,7 +761,8 @@ impl HaConnection {
             HaStreamStartPosition::At(position) | HaStreamStartPosition::Exactly(position) => {
                 self.check_position(position, written)
             }
-            // `LastFile`: the start of the newest log file.
+            // Only `LastFile` remains, because `Member` was rejected above. Its stream begins at
+            // the start of the newest log file.
             _ => Ok((written - written % store.segment_size()).max(store.min_phy_offset())),
         }
     }
@@ -803,21 +829,25 @@ impl HaConnection {
         Ok(())
     }
 
-    /// Appends a heartbeat to the send buffer if one is due. Heartbeats precede data, as in
-    /// upstream.
+    /// Appends a heartbeat to the send buffer if one is due. As in upstream, a heartbeat is sent
+    /// before any log data.
     ///
-    /// In controller mode, this appends the confirm offset every time, and a ping once per
-    /// interval. With fixed roles, it appends a chunk without data if nothing has been written for
-    /// `haSendHeartbeatInterval`.
+    /// - In controller mode, every call appends the confirm offset. A ping is added once per
+    ///   [`HEARTBEAT_INTERVAL`].
+    /// - With fixed roles, the heartbeat is an empty chunk. It is due when nothing has been written
+    ///   for `haSendHeartbeatInterval`.
     fn queue_heartbeat_if_due(&mut self) {
-        if let (Some(failover), Some((epoch, _))) =
-            (self.ha_context.failover(), self.member_session)
+        // Controller mode, after the handshake.
+        if let Some(failover) = self.ha_context.failover()
+            && let Some((epoch, _connection_id)) = self.member_session
         {
-            if let Some(confirm) = failover.confirm_mark(epoch) {
-                self.send_buffer.extend_from_slice(&encode_confirm(confirm));
+            if let Some(confirm_offset) = failover.confirm_mark(epoch) {
+                self.send_buffer
+                    .extend_from_slice(&encode_confirm(confirm_offset));
             }
 
-            // Use half of the interval, so that a tick that fires slightly early also sends a ping.
+            // A tick may fire slightly before the interval has passed. Compare with half of the
+            // interval, so that such a tick still sends its ping.
             if self
                 .pinged_at
                 .is_none_or(|pinged_at| pinged_at.elapsed() >= HEARTBEAT_INTERVAL / 2)
@@ -829,6 +859,7 @@ impl HaConnection {
             return;
         }
 
+        // Fixed roles.
         let heartbeat_interval = milliseconds(
             self.ha_context
                 .broker
@@ -837,8 +868,9 @@ impl HaConnection {
                 .ha_send_heartbeat_interval,
         );
         if self.last_write_at.elapsed() >= heartbeat_interval {
+            let chunk_len = 0;
             self.send_buffer
-                .extend_from_slice(&encode_header(self.next_phy_offset, 0));
+                .extend_from_slice(&encode_header(self.next_phy_offset, chunk_len));
         }
     }
 
@@ -857,11 +889,14 @@ impl HaConnection {
             return Err(HaSlaveDisconnectReason::IdleTimeout(idle_timeout));
         }
 
-        // Queue a heartbeat, unless that would overwrite unsent data.
-        if self.replica.is_some() && self.send_buffer_sent_bytes == self.send_buffer.len() {
+        // `reset_send_buffer` clears the buffer, and queues a heartbeat if one is due. So call it only
+        // when the whole buffer has been sent.
+        let is_streaming = self.replica.is_some();
+        if is_streaming && self.send_buffer_sent_bytes == self.send_buffer.len() {
             self.reset_send_buffer();
         }
 
+        // Update the slave's throughput about once per second.
         let sample_age = self.rate_sampled_at.elapsed();
         if let Some(replica) = &self.replica
             && sample_age >= Duration::from_secs(1)

@@ -10,27 +10,28 @@ use super::ReplicaNotReadyReason;
 
 /// The response to FAILOVER_STATUS; `None` if the broker is not in controller mode.
 pub(crate) fn member_status(broker: &BrokerState) -> Option<ReplicaFailoverStatus> {
-    let election = broker.controller_mode_state.get()?;
-    let controller_error = election.controller_error(broker.node.clock.monotonic());
+    let controller_mode = broker.controller_mode_state.get()?;
+    let controller_error = controller_mode.controller_error(broker.node.clock.monotonic());
     let role = broker.node.role.role();
-    let ha_client = broker.ha_client.status();
-    let member = election.replica();
+    let ha_client_status = broker.ha_client.status();
+    let member = controller_mode.replica();
     let report = member.last_report().clone();
     let has_controller = controller_error.is_none();
 
-    // A member that neither leads nor follows reports why. The most fundamental cause comes first:
-    // the controller is unreachable, the controller names a problem, or the link to the master is
-    // down.
+    // A member that neither leads nor follows reports the reason. If several reasons apply, it
+    // reports the first of these: the controller is unreachable, the controller names a problem,
+    // the link to the master is down.
     let leads_or_follows = match role {
         ReplicaRole::Master => true,
         ReplicaRole::Slave => report.activity == ReplicaActivityInEpoch::Following,
         ReplicaRole::Undecided => false,
     };
     let problem = (!leads_or_follows).then(|| {
+        // A member that is becoming the master needs no link to a master.
         let link_problem = if report.activity == ReplicaActivityInEpoch::Leading {
             None
         } else {
-            ha_client
+            ha_client_status
                 .disconnect_reason
                 .map(|reason| format!("not following the master: {reason}"))
         };
@@ -88,8 +89,8 @@ pub(crate) fn epoch_cache(broker: &BrokerState) -> Option<Value> {
     }))
 }
 
-/// Writes the failover metrics. The metrics of the group are omitted until the member knows the
-/// group's state.
+/// Writes this broker's failover metrics. The metrics about its broker group are omitted until the
+/// broker knows the group's state.
 pub(super) fn write_metrics(page: &mut MetricsPage, status: &ReplicaFailoverStatus) {
     page.flag(
         "rocketmq_failover_has_controller",
@@ -111,20 +112,20 @@ pub(super) fn write_metrics(page: &mut MetricsPage, status: &ReplicaFailoverStat
         state.epoch,
     );
 
-    let members = state.members.keys().map(|id| {
+    let in_sync_by_member = state.members.keys().map(|id| {
         let is_in_sync = state.in_sync.contains(id);
         (vec![("member", id.to_string())], u64::from(is_in_sync))
     });
     page.gauges(
         "rocketmq_failover_member_in_sync",
         "1 when a member is in the in-sync set",
-        members.collect(),
+        in_sync_by_member.collect(),
     );
 
-    let reason = vec![("reason", state.election.reason.to_string())];
+    let reason_labels = vec![("reason", state.election.reason.to_string())];
     page.gauges(
         "rocketmq_failover_last_election_timestamp_seconds",
         "time of the group's last election, with its reason",
-        vec![(reason, state.election.time_ms / 1_000)],
+        vec![(reason_labels, state.election.time_ms / 1_000)],
     );
 }

@@ -222,12 +222,12 @@ impl SlaveSynchronizer {
         }
     }
 
-    /// Copies from the current master whenever this broker is a slave, until the role channel
-    /// closes.
+    /// Copies the metadata from the current master whenever this broker is a slave. Runs until the
+    /// channel that announces this broker's role closes.
     async fn run(mut self) {
-        let mut roles = self.broker.node.role.subscribe();
+        let mut role_updates = self.broker.node.role.subscribe();
         loop {
-            let role = Arc::clone(&roles.borrow_and_update());
+            let role = Arc::clone(&role_updates.borrow_and_update());
             if let Some(master) = &role.master.address
                 && role.role == ReplicaRole::Slave
             {
@@ -237,10 +237,11 @@ impl SlaveSynchronizer {
                 // are ignored.
                 let master_changed = async {
                     loop {
-                        if roles.changed().await.is_err() {
+                        // A closed channel does not count as a change of the master.
+                        if role_updates.changed().await.is_err() {
                             std::future::pending::<()>().await;
                         }
-                        let new_role = roles.borrow_and_update();
+                        let new_role = role_updates.borrow_and_update();
                         if new_role.role != ReplicaRole::Slave
                             || new_role.master.address.as_deref() != Some(&*master)
                         {
@@ -250,25 +251,26 @@ impl SlaveSynchronizer {
                 };
                 tokio::select! {
                     () = self.follow(&master) => {}
-                    // Keep the change pending, so that the outer loop handles it at once.
-                    () = master_changed => roles.mark_changed(),
+                    // Mark the update as unseen, so that `changed` below returns at once.
+                    () = master_changed => role_updates.mark_changed(),
                 }
 
                 self.client.disconnect(&self.master_address);
                 self.forget_master();
             }
 
-            if roles.changed().await.is_err() {
+            if role_updates.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// Copies from one master in rounds, until the future is dropped. `registered_address` is the
-    /// master's address according to the name servers.
+    /// Copies the metadata from one master in rounds, until the future is dropped.
+    /// `registered_address` is the master's address according to the name servers.
     ///
-    /// A failed round restarts the count of rounds, so the next round resolves the address again
-    /// and includes all tables.
+    /// Round 0 chooses the address at which to reach the master. The tables that rarely change are
+    /// copied only in every [`METADATA_SYNC_ROUNDS`]th round, starting with round 0. After a failed
+    /// round, the count starts again at 0.
     async fn follow(&mut self, registered_address: &str) {
         let mut round: u32 = 0;
         let mut failure_count: u32 = 0;
@@ -303,11 +305,14 @@ impl SlaveSynchronizer {
 
                     self.forget_master();
                     failure_count += 1;
-                    // The master may have another address now. Registering looks it up, because the
-                    // name servers respond with the master's address.
+
+                    // After repeated failures, the master may have moved to another address.
+                    // Register this slave again, because the name servers respond to a registration
+                    // with the master's current address.
                     if failure_count.is_multiple_of(FAILURES_BEFORE_LOOKUP) {
                         self.broker.node.registrar.register_all();
                     }
+
                     round = 0;
                 }
             }
@@ -356,29 +361,33 @@ impl SlaveSynchronizer {
         !unknown.is_empty()
     }
 
-    /// Copies the master's topic table because the log contains topics that this slave lacks. Does
-    /// nothing if the state comes from the state log, which delivers the topics itself.
+    /// Copies the master's topic table. Called when the replicated commit log contains messages of
+    /// topics that this slave does not know.
+    ///
+    /// Copies nothing if this slave derives its state from the state log, because the topics then
+    /// arrive through the state log.
     async fn copy_unknown_topics(&mut self, master: &str) -> Result<(), MetadataSyncError> {
-        // Take the set before asking, so that a topic that is added meanwhile causes another
-        // request.
+        // Empty the set of unknown topics before asking the master. A topic that is added to the
+        // set during the request then causes another request.
         let unknown_topics = std::mem::take(&mut *self.broker.metadata_sync.unknown_topics.lock());
-        let log = Arc::clone(&self.broker.state_log);
-        log.tick();
-        if log.is_attached() {
+        let state_log = Arc::clone(&self.broker.state_log);
+        state_log.tick();
+        if state_log.is_attached() {
             return Ok(());
         }
 
-        let state_log_end = log.end_offset();
+        let state_log_end = state_log.end_offset();
         self.check_master(master).await?;
         let topics = self.fetch_topics(master).await?;
-        log.detach(state_log_end, || self.copy_tables(topics, None));
+        let no_groups = None;
+        state_log.detach(state_log_end, || self.copy_tables(topics, no_groups));
 
-        // Remember the topics that the master lacks too, so that they do not cause further
-        // requests.
+        // Topics that are still absent are unknown to the master too. Remember them, so that they
+        // do not cause further requests.
         let table = self.broker.metadata.topics.table();
         let (copied_topics, absent_topics): (Vec<_>, Vec<_>) = unknown_topics
             .into_iter()
-            .partition(|t| table.get(t).is_some());
+            .partition(|topic| table.get(topic).is_some());
         if !copied_topics.is_empty() {
             tracing::info!(
                 topics = protocol::wording::and_list(&copied_topics),
@@ -392,17 +401,21 @@ impl SlaveSynchronizer {
     /// Checks that this slave may copy from `master`. Returns the replication info of a
     /// RocketCluster master, or `None` for a stock master.
     ///
-    /// A master is rejected if it belongs to another group, or if its log is unrelated to this
-    /// slave's. A master that is not serving yet is rejected too: it may have lost its metadata,
-    /// and will then copy the metadata back from this slave.
+    /// The master is rejected in three cases:
+    ///
+    /// - It belongs to another group.
+    /// - Its log is unrelated to this slave's log.
+    /// - Its role is still undecided. Such a master may have lost its metadata, and must first copy
+    ///   the metadata back from this slave.
     async fn check_master(
         &self,
         master: &str,
     ) -> Result<Option<PeerReplicationInfo>, MetadataSyncError> {
         let broker = &self.broker;
         let info = peer::fetch_peer_info(&self.client, master).await?;
-        info.iter()
-            .try_for_each(|info| info.check_group(broker, master))?;
+        if let Some(info) = &info {
+            info.check_group(broker, master)?;
+        }
         if info.as_ref().is_some_and(PeerReplicationInfo::is_undecided) {
             return Err(MetadataSyncError::MasterUndecided {
                 address: master.to_owned(),
@@ -414,8 +427,9 @@ impl SlaveSynchronizer {
             return Ok(info);
         }
 
-        // Give replication time to compare the two logs; the result is `None` until then. If it
-        // takes too long, assume that they are related.
+        // The replication client compares this slave's log with the master's. Wait for the result:
+        // `is_master_log_unrelated` is `None` until then. If the wait times out, assume that the
+        // logs are related.
         let has_messages = broker.store.written_offset() > broker.store.min_phy_offset();
         let deadline = Instant::now() + COMPARISON_TIMEOUT;
         while has_messages
@@ -433,36 +447,45 @@ impl SlaveSynchronizer {
         }
     }
 
-    /// Runs one round of copying from `master`. `includes_tables` says whether to include the large
-    /// tables that rarely change: users, topics, groups and request modes.
+    /// Runs one round of copying the metadata from `master`. `includes_tables` says whether to
+    /// include the large tables that rarely change: users, topics, groups and request modes.
     async fn round(
         &mut self,
         master: &str,
         includes_tables: bool,
     ) -> Result<(), MetadataSyncError> {
         let state_log_end = self.broker.state_log.end_offset();
-        let info = self.check_master(master).await?;
+
+        // `master_info` is `None` for a stock master.
+        let master_info = self.check_master(master).await?;
         if includes_tables {
             self.topics_unknown_to_master.clear();
             self.copy_users(master).await?;
         }
 
-        // Prefer the replicated state log. Poll the master if it writes none, or if this slave
-        // cannot use it.
-        let follows_log = match info.as_ref().filter(|info| info.logs_state()) {
-            Some(info) => self.follow_state_log(master, info).await?,
+        // Prefer the replicated state log. Poll the master instead if the master writes no state
+        // log, or if this slave cannot use the state log.
+        let follows_state_log = match master_info
+            .as_ref()
+            .filter(|master_info| master_info.logs_state())
+        {
+            Some(master_info) => self.follow_state_log(master, master_info).await?,
             None => false,
         };
-        if !follows_log {
+        if !follows_state_log {
             self.poll_state(master, state_log_end, includes_tables)
                 .await?;
         }
 
         let broker = &self.broker;
-        // Once the master serves, it has logged the offsets of the messages that this slave
-        // forwarded while acting for it, so the slave can forget them. A master that is still
-        // starting has a nonzero id, and a stock master has no `info`.
-        let is_master_serving = info.as_ref().is_none_or(|info| info.broker_id == 0);
+
+        // While acting as master, this slave may have sent messages to other broker groups, and has
+        // remembered the offsets of these escaped messages. A master logs those offsets before it
+        // serves, so the slave can then forget them. A master that is still starting has a nonzero
+        // broker id.
+        let is_master_serving = master_info
+            .as_ref()
+            .is_none_or(|master_info| master_info.broker_id == 0);
         if !broker.acting_master.is_acting() && is_master_serving {
             EscapedMessageOffsets::forget(broker);
         }
@@ -473,13 +496,16 @@ impl SlaveSynchronizer {
         broker.metadata_sync.set_master_connection(connection.ok());
         broker.metadata_sync.record_sync(broker.node.clock.now_ms());
 
-        // End the initial copy. A stock master reports no confirm offset to wait for, so one
-        // complete round is enough.
-        match info {
-            Some(info) if !info.is_slave() => {
-                self.end_initial_copy(info.confirm_offset).await;
+        // End this slave's initial copy once its log has reached the master's confirm offset.
+        match master_info {
+            Some(master_info) if !master_info.is_slave() => {
+                self.end_initial_copy(master_info.confirm_offset).await;
             }
+
+            // The other broker is still a slave itself, so the initial copy continues.
             Some(_) => {}
+
+            // A stock master reports no confirm offset, so one complete round is enough.
             None => broker.metadata_sync.set_initial_copy(false),
         }
         Ok(())
@@ -585,57 +611,63 @@ impl SlaveSynchronizer {
         Ok(())
     }
 
-    /// Derives the state from the replicated state log, as the master does, and sends the master
-    /// the offsets that were committed to this slave.
+    /// Makes this slave derive its state from the replicated state log, as the master does. Then
+    /// sends the master the offsets that were committed to this slave. `master_info` is what the
+    /// master has reported about itself.
     ///
-    /// Returns false if the caller must poll the master instead, because this log begins after the
-    /// master's newest snapshot. Returns true otherwise, even if the work is postponed to a later
-    /// round.
+    /// Returns whether this slave uses the state log:
+    ///
+    /// - False if this slave's log contains no snapshot of the state. The caller must then poll the
+    ///   master instead.
+    /// - True otherwise, even if the work is postponed to a later round.
     async fn follow_state_log(
         &mut self,
         master: &str,
-        info: &PeerReplicationInfo,
+        master_info: &PeerReplicationInfo,
     ) -> Result<bool, MetadataSyncError> {
         let broker = Arc::clone(&self.broker);
+
+        // Discard what earlier rounds have polled from the master.
         self.last_master_consumer_offsets = None;
         self.pending_delay_offsets = None;
 
-        // Wait for a master that is still starting: it has not logged what it recovered from this
+        // A master has a nonzero broker id while it is starting. Postpone the work in that case,
+        // because the master has not yet written to the state log what it recovered from this
         // slave.
-        let is_master_starting = info.broker_id != 0;
+        let is_master_starting = master_info.broker_id != 0;
         if is_master_starting {
             return Ok(true);
         }
 
-        // The state already follows the log, and there are no offsets to send.
+        // There is nothing to do if the state already follows the state log and no consumer has
+        // committed to this slave.
         if broker.state_log.is_attached() && !broker.state_log.has_own_commits() {
             return Ok(true);
         }
 
-        // Catch up first: an older part of the log may lack what the master recovered from this
-        // slave, or an offset reset that cancels a commit.
-        if !self.wait_to_catch_up(info.confirm_offset).await {
+        // This slave's log must catch up with the master's first. The missing records may hold the
+        // state that the master recovered from this slave. They may also hold an offset reset,
+        // which cancels a commit to this slave.
+        if !self.wait_to_catch_up(master_info.confirm_offset).await {
             return Ok(true);
         }
         if !broker.state_log.attach() {
             return Ok(false);
         }
 
-        push_commits_to_master(
-            &broker,
-            &self.client,
-            master,
-            &mut ConsumerOffsetTable::new(),
-        )
-        .await?;
+        // No offsets were polled from the master, so there is no table of them to update.
+        let mut unused_master_offsets = ConsumerOffsetTable::new();
+        push_commits_to_master(&broker, &self.client, master, &mut unused_master_offsets).await?;
         Ok(true)
     }
 
-    /// Copies the state from the master with upstream's requests, and then sends the master the
-    /// offsets that were committed to this slave.
+    /// Copies the state (offsets, delivery progress and tables) from the master, using upstream's
+    /// requests instead of the state log. Then sends the master the offsets that were committed to
+    /// this slave.
     ///
-    /// `state_log_end` is the end of the state log before the round began. If state records have
-    /// arrived since, the fetched state is discarded, because the records may be newer.
+    /// `state_log_end` is where the state log ended before this round began. If the state log has
+    /// grown since, the fetched state is discarded, because the new records may be more recent.
+    ///
     /// `includes_tables` says whether to include the tables that rarely change: topics, groups and
     /// request modes.
     async fn poll_state(
@@ -654,14 +686,17 @@ impl SlaveSynchronizer {
             groups = self.fetch_groups(master).await?;
         }
         let offsets = fetch_consumer_offsets(&self.client, master).await?.table;
-        let delays = fetch_delay_offsets(&self.client, master).await?;
-        let timers = fetch_timer_progress(&broker, &self.client, master, true).await?;
-        let modes = if includes_tables {
+        let delay_offsets = fetch_delay_offsets(&self.client, master).await?;
+        let is_master = true;
+        let timers = fetch_timer_progress(&broker, &self.client, master, is_master).await?;
+        let request_modes = if includes_tables {
             fetch_request_modes(&self.client, master).await?
         } else {
             None
         };
 
+        // Stop deriving the state from the state log, and apply the fetched state instead. `detach`
+        // skips the closure if the state log has grown.
         broker.state_log.detach(state_log_end, || {
             self.copy_tables(topics, groups);
             let metadata = &broker.metadata;
@@ -669,15 +704,16 @@ impl SlaveSynchronizer {
                 .offsets
                 .sync_from_master(self.last_master_consumer_offsets.as_ref(), &offsets);
             self.last_master_consumer_offsets = Some(offsets.offset_table);
-            self.copy_delays(delays);
+            self.copy_delays(delay_offsets);
             if let Some(timers) = timers {
                 broker.timers.apply_peer_progress(timers);
             }
-            if let Some(modes) = modes {
-                metadata.request_modes.sync_from_master(modes);
+            if let Some(request_modes) = request_modes {
+                metadata.request_modes.sync_from_master(request_modes);
             }
         });
 
+        // The master's offsets are `None` if no fetched state has been applied yet.
         match &mut self.last_master_consumer_offsets {
             Some(master_offsets) => {
                 push_commits_to_master(&broker, &self.client, master, master_offsets).await
@@ -723,18 +759,20 @@ pub(super) async fn step(node: &super::HaContext, master: &str) -> Result<(), Me
 }
 
 /// Sends the master the offsets that consumers committed to this slave while the master was
-/// unreachable, with the request that consumers use (15). A RocketCluster master has already
-/// fetched them before it began to serve; a stock master does not fetch them.
+/// unreachable. Uses UPDATE_CONSUMER_OFFSET (15), as a consumer would.
 ///
-/// `master_offsets` is this slave's copy of the master's last response. Each offset that the master
-/// accepts is added to it.
+/// A stock master learns of these offsets only in this way. A RocketCluster master also fetches
+/// them before it begins to serve.
+///
+/// `master_offsets` is the offset table that this slave last fetched from the master. Each offset
+/// that the master accepts is added to `master_offsets`.
 async fn push_commits_to_master(
     broker: &BrokerState,
     client: &RemotingClient,
     master: &str,
     master_offsets: &mut ConsumerOffsetTable,
 ) -> Result<(), MetadataSyncError> {
-    let position = broker.state_log.read_phy_offset().to_string();
+    let state_log_position = broker.state_log.read_phy_offset().to_string();
     for commit in broker.metadata.offsets.unsynced_commits(MAX_OWN_COMMITS) {
         let SlaveOffsetCommit {
             group,
@@ -744,8 +782,8 @@ async fn push_commits_to_master(
             replaced_master_offset,
         } = commit;
 
-        // The master refuses offsets of unknown topics and groups. This slave's tables are a copy
-        // of the master's, so skip the offsets that would be refused.
+        // The master refuses offsets of unknown topics and groups, so skip such offsets. This slave
+        // knows the same topics and groups as the master, because it copies them.
         if broker.metadata.groups.find(&group).is_none()
             || broker.metadata.topics.get(&topic).is_none()
         {
@@ -759,7 +797,7 @@ async fn push_commits_to_master(
             .with_ext("queueId", queue_id.to_string())
             .with_ext("commitOffset", offset.to_string())
             .with_ext(BASE_OFFSET, replaced_master_offset.to_string())
-            .with_ext(STATE_LOG_POSITION, &position);
+            .with_ext(STATE_LOG_POSITION, &state_log_position);
         let response = client
             .invoke(master, request, CALL_TIMEOUT)
             .await
@@ -773,8 +811,9 @@ async fn push_commits_to_master(
                 offset,
                 "sent the master an offset that was committed to this slave"
             );
-            // Update the copy, so that this offset does not look like a change in the master's next
-            // response. A change would overwrite later commits to this slave.
+            // The master's next offset table will contain this offset. If `master_offsets` lacked
+            // it, this slave would conclude that a consumer has committed to the master, and would
+            // overwrite any later commit to this slave.
             let queues = master_offsets
                 .entry(format!("{topic}@{group}"))
                 .or_default();
@@ -799,11 +838,13 @@ struct SlaveProgress {
     timers: Result<Option<PeerBrokerTimerProgress>, MetadataSyncError>,
 }
 
-/// Fetches the progress of all `slaves` concurrently, and applies the offsets of the messages that
-/// they have forwarded to other groups (escaped messages).
+/// Fetches the progress of all `slaves` concurrently.
 ///
-/// If a slave is unreachable or too slow, its `offsets` hold the error, and its other fields are
-/// `Ok(None)`.
+/// A slave that acted as master may have sent due messages to other broker groups. This function
+/// also marks these escaped messages, so that this broker skips them.
+///
+/// If a slave is unreachable or too slow, the `offsets` of its [`SlaveProgress`] hold the error,
+/// and `delay_offsets` and `timers` are `Ok(None)`.
 async fn fetch_progress(
     broker: &Arc<BrokerState>,
     client: &RemotingClient,
@@ -827,17 +868,17 @@ async fn fetch_progress(
 
                 let offsets = fetch_consumer_offsets(&client, &slave_address).await;
                 if broker.state_log.is_attached() && info.is_some_and(|info| info.logs_state()) {
-                    // Both brokers follow the state log, so the slave has not acted as master. Its
-                    // delay offsets and timers are then no newer than the log.
+                    // This broker and the slave both derive their state from the state log, so the
+                    // slave has not acted as master. The slave's delay offsets and timer progress
+                    // are therefore no newer than the state log, and are not fetched.
                     return (offsets, Ok(None), Ok(None));
                 }
 
-                let timers = fetch_timer_progress(&broker, &client, &slave_address, false).await;
-                (
-                    offsets,
-                    fetch_delay_offsets(&client, &slave_address).await,
-                    timers,
-                )
+                let is_master = false;
+                let timers =
+                    fetch_timer_progress(&broker, &client, &slave_address, is_master).await;
+                let delay_offsets = fetch_delay_offsets(&client, &slave_address).await;
+                (offsets, delay_offsets, timers)
             };
 
             let (offsets, delay_offsets, timers) = tokio::time::timeout(OFFSETS_TIMEOUT, fetch)
@@ -859,14 +900,17 @@ async fn fetch_progress(
     responses
 }
 
-/// Copies the offsets of consumers and delay levels and the progress of timers from the slaves,
-/// before the master serves. A slave that does not answer in time sends its consumers' offsets when
-/// it follows again.
+/// Copies the slaves' progress to this master before it begins to serve: the consumer offsets, the
+/// offsets of the delay levels, and the progress of timer messages.
+///
+/// A slave that does not answer in time is skipped. Such a slave sends its consumer offsets later,
+/// when it follows this master again.
 pub(crate) async fn recover_offsets(
     broker: &Arc<BrokerState>,
     client: &RemotingClient,
     slaves: &[String],
 ) {
+    // Apply the records of the state log first.
     broker.state_log.tick();
 
     let mut slave_offsets = Vec::new();
@@ -943,21 +987,23 @@ fn merge_offsets(broker: &BrokerState, slaves: Vec<PeerConsumerOffsets>) {
     }
 }
 
-/// Copies the progress of the other slaves, before this slave acts for the master. One of them may
-/// have acted for the master before, and delivered messages that must not be delivered again.
+/// Copies the progress of the other slaves, before this slave starts acting as master. Another
+/// slave may have acted as master earlier, and the messages that it delivered must not be delivered
+/// again.
 pub(crate) async fn merge_slave_progress(
     broker: &Arc<BrokerState>,
     client: &RemotingClient,
     slaves: &[String],
 ) {
-    // From now on, this slave's deliveries are not recorded in any log, so detach its state from
-    // the state log.
+    // From now on, this slave delivers messages without recording that in the state log. So its
+    // state can no longer be derived from the state log.
     broker
         .state_log
         .detach(broker.state_log.end_offset(), || {});
 
-    // The progress of a slave whose log has diverged from this one refers to other messages, so
-    // leave such slaves out.
+    // Keep only the slaves whose log has not diverged from this slave's log. In a diverged log, the
+    // same offsets refer to other messages. Each future yields its slave's address if the slave is
+    // kept.
     let comparisons = slaves.iter().map(|slave| async move {
         match compare_with_slave(broker, client, slave).await {
             Ok(SlaveLogComparison::Apache | SlaveLogComparison::Matching(_)) => Some(slave.clone()),
@@ -1007,25 +1053,27 @@ fn merge_slave_commits(broker: &BrokerState, peer_offsets: ConsumerOffsetSeriali
     }
 }
 
-/// Copies the metadata of a slave back to a master that may have lost it. The metadata is on disk
-/// when this returns. `is_volume_lost` says whether the master's volume was lost.
+/// Copies the metadata of a slave back to this master, which may have lost its own. The metadata is
+/// on disk when this function returns. `is_volume_lost` says whether this master's volume was lost.
 ///
-/// The master has already copied the slave's log. If its state is attached to the state log, the
-/// topics, groups and request modes come from that log, and the slave's tables are not used.
+/// This master has already copied the slave's commit log, which includes the state log. If this
+/// master can derive its state from the state log (it is "attached"), then the topics, groups and
+/// request modes come from there instead of from the slave's tables.
 pub(super) async fn recover_metadata(
     broker: &Arc<BrokerState>,
     client: &RemotingClient,
-    (slave, info): (&str, &PeerReplicationInfo),
+    (slave, slave_info): (&str, &PeerReplicationInfo),
     is_volume_lost: bool,
 ) -> Result<(), MetadataSyncError> {
-    let log = &broker.state_log;
+    let state_log = &broker.state_log;
     let metadata = &broker.metadata;
 
     let offsets = fetch_consumer_offsets(client, slave).await?;
-    let delays = fetch_delay_offsets(client, slave).await?;
-    let modes = fetch_request_modes(client, slave).await?;
+    let delay_offsets = fetch_delay_offsets(client, slave).await?;
+    let request_modes = fetch_request_modes(client, slave).await?;
 
-    match fetch_users(broker, client, slave, None).await? {
+    let local_version = None;
+    match fetch_users(broker, client, slave, local_version).await? {
         UserSyncResponse::Table(users) => {
             metadata.users.replace_if_newer(users);
         }
@@ -1035,14 +1083,14 @@ pub(super) async fn recover_metadata(
         }
     }
 
-    // Apply the state records in the copied log, then decide whether they can be trusted.
-    log.tick();
-    if is_volume_lost && !info.logs_state() {
-        // The slave's state did not come from the log, so its tables are newer than the state
-        // records. Detach, so that the tables are copied below.
-        log.detach(log.end_offset(), || {});
+    // Apply the records of the copied state log.
+    state_log.tick();
+    if is_volume_lost && !slave_info.logs_state() {
+        // The slave did not derive its state from the state log, so the slave's tables are newer
+        // than those records. Detach from the state log, so that the tables are copied below.
+        state_log.detach(state_log.end_offset(), || {});
     }
-    if !log.is_attached() {
+    if !state_log.is_attached() {
         let topics = admin(client).topic_configs(slave).await?;
         let groups = admin(client).subscription_groups(slave).await?;
         metadata.topics.recover_from_slave(
@@ -1055,23 +1103,29 @@ pub(super) async fn recover_metadata(
 
     merge_offsets(broker, vec![offsets]);
 
-    // A slave whose state follows the log has not acted as master. It knows no more than the log,
-    // and its progress may even refer to a part of the log that it has truncated.
-    let is_progress_logged = log.is_attached() && info.logs_state();
-    if !is_progress_logged {
-        if let Some((_, delays)) = delays {
-            broker.schedule.recover_from_slave(delays);
+    // Copy the slave's progress in delivering delayed messages and timer messages, unless both
+    // brokers follow the state log. In that case the slave has not acted as master, so its progress
+    // is no newer than the state log. That progress may even refer to records that the slave has
+    // truncated.
+    let is_progress_in_state_log = state_log.is_attached() && slave_info.logs_state();
+    if !is_progress_in_state_log {
+        if let Some((_, delay_offsets)) = delay_offsets {
+            broker.schedule.recover_from_slave(delay_offsets);
         }
-        if let Some(timers) = fetch_timer_progress(broker, client, slave, false).await? {
+        let is_master = false;
+        if let Some(timers) = fetch_timer_progress(broker, client, slave, is_master).await? {
             broker.timers.apply_peer_progress(timers);
         }
     }
 
-    if let Some(modes) = modes
+    if let Some(request_modes) = request_modes
         && is_volume_lost
         && !broker.state_log.is_attached()
     {
-        broker.metadata.request_modes.sync_from_master(modes);
+        broker
+            .metadata
+            .request_modes
+            .sync_from_master(request_modes);
     }
 
     // Save the result. `flush` returns whether all tables were written.
@@ -1101,8 +1155,8 @@ struct PeerConsumerOffsets {
 
 /// Fetches all consumer offsets of another broker, page by page.
 ///
-/// A response names its last key in [`OFFSETS_AFTER_FIELD`] if more pages follow, and the next
-/// request continues after that key. A stock broker returns everything in one response.
+/// If more pages follow, the response names the last key of its page in [`OFFSETS_AFTER_FIELD`].
+/// The next request continues after that key. A stock broker returns everything in one response.
 async fn fetch_consumer_offsets(
     client: &RemotingClient,
     address: &str,
@@ -1117,11 +1171,12 @@ async fn fetch_consumer_offsets(
         let response = peer::call(client, address, request, CALL_TIMEOUT).await?;
         let page: ConsumerOffsetSerializeWrapper = decode_body(&response)?;
 
-        // Keep the version and the state log position of the first page: later pages may contain
-        // newer rows, but never older ones.
+        // The table may change between pages. Keep the data version and the state log position of
+        // the first page, because all later pages are at least as recent.
         offsets.data_version = offsets.data_version.or(page.data_version);
-        let position = peer::parse_number(STATE_LOG_POSITION, response.ext(STATE_LOG_POSITION))?;
-        state_log_position = state_log_position.or(position);
+        let page_log_position =
+            peer::parse_number(STATE_LOG_POSITION, response.ext(STATE_LOG_POSITION))?;
+        state_log_position = state_log_position.or(page_log_position);
         offsets.offset_table.extend(page.offset_table);
         if let Some(commits) = page.slave_commit_table {
             offsets
@@ -1192,12 +1247,12 @@ enum UserSyncResponse {
     Withheld(String),
 }
 
-/// Asks a broker for its users, page by page. They include passwords, so the request needs the
-/// credentials of a super user.
+/// Fetches the users of the broker at `address`, page by page. The users include passwords, so the
+/// request needs the credentials of a super user.
 ///
-/// `local_version` is the version that this broker has. If the other broker has the same version,
-/// it responds with an empty body. Otherwise each page but the last names its last user in
-/// [`USERS_AFTER`], and the next request continues after that user.
+/// `local_version` is the version of this broker's user table. If the other broker has the same
+/// version, it responds with an empty body. Otherwise, if more pages follow, a response names the
+/// last user of its page in [`USERS_AFTER`]. The next request continues after that user.
 async fn fetch_users(
     broker: &BrokerState,
     client: &RemotingClient,
@@ -1229,10 +1284,12 @@ async fn fetch_users(
             response_code::REQUEST_CODE_NOT_SUPPORTED => {
                 return Ok(UserSyncResponse::NothingToCopy);
             }
-            // Being busy is temporary, so it fails the round. Any other code is a refusal.
+            // A busy broker may answer later, so report an error and let the caller try again.
             response_code::SYSTEM_BUSY => {
                 return Err(PeerBrokerRequestError::refused(address, ALL_USERS, response).into());
             }
+
+            // Any other code means that the broker refuses to share its users.
             _ => {
                 return Ok(UserSyncResponse::Withheld(
                     response.remark.unwrap_or_default(),
@@ -1242,12 +1299,14 @@ async fn fetch_users(
 
         // All pages must come from the same version of the table.
         let page: AclUserTableSnapshot = decode_body(&response)?;
-        if !cursor.is_empty() && page.data_version != table.data_version {
+        let is_first_page = cursor.is_empty();
+        if !is_first_page && page.data_version != table.data_version {
             return Err(MetadataSyncError::UsersChanged);
         }
         table.data_version = page.data_version;
         table.users.extend(page.users);
 
+        // Continue only if the cursor advances, so that a faulty peer cannot cause an endless loop.
         match response.ext(USERS_AFTER) {
             Some(last_name) if *last_name > *cursor => cursor = last_name.to_owned(),
             _ => return Ok(UserSyncResponse::Table(table)),

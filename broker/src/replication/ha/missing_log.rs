@@ -28,8 +28,10 @@ fn copies_from(config: &BrokerConfig, broker_id: i64) -> bool {
     has_elections(config) || is_slave == (broker_id == MASTER_ID)
 }
 
-/// Whether another member of the broker's group answers, and has a log that this broker can copy.
-/// Call it before the broker listens, so that it cannot be its own source.
+/// Whether another member of this broker's group responds, and has a log that this broker can copy.
+///
+/// Call this function before this broker starts listening. Otherwise this broker could answer its
+/// own query, and count itself as a source.
 pub(crate) async fn has_log_source(settings: &BrokerSettings, tls: &Arc<TlsContext>) -> bool {
     let config = &settings.raw_config;
     let client = RemotingClient::new(ClientConfig {
@@ -38,24 +40,26 @@ pub(crate) async fn has_log_source(settings: &BrokerSettings, tls: &Arc<TlsConte
         ..ClientConfig::default()
     });
 
-    // The candidates are the registered members, and the master that `haMasterAddress` names.
+    // Collect the possible sources, as a map from address to broker id: the members that are
+    // registered with the name servers, and the master that `haMasterAddress` names.
     let registered = registered_members(config, client.clone()).await;
     let mut members = registered.unwrap_or_default();
     if let Some(address) = default_main_address(&config.ha_master_address) {
         members.insert(address, MASTER_ID);
     }
-    members.retain(|_, id| copies_from(config, *id));
+    members.retain(|_, broker_id| copies_from(config, *broker_id));
 
     let client = &client;
-    let answers = members.into_iter().map(async |(address, id)| {
+    let source_checks = members.into_iter().map(async |(address, broker_id)| {
         match fetch_peer_info(client, &address).await {
             Ok(Some(info)) => info.broker_name == config.broker_name && !info.is_empty(),
-            // A stock broker does not say whether it has a log, and sends its log only as a master.
-            Ok(None) => id == MASTER_ID,
+            // The member is an Apache RocketMQ broker, which does not report whether it has a log.
+            // Such a broker can be a source only if it is the master.
+            Ok(None) => broker_id == MASTER_ID,
             Err(_) => false,
         }
     });
-    let has_source = join_all(answers).await.contains(&true);
+    let has_source = join_all(source_checks).await.contains(&true);
 
     client.shutdown().await;
     has_source

@@ -217,15 +217,16 @@ pub(crate) fn is_in_sync(broker: &BrokerState, replica: &replicas::SlaveReplica)
         <= InSyncReplicaPolicy::new(&broker.node.config()).max_gap_bytes
 }
 
-/// The response to GET_BROKER_HA_STATUS (907). A slave describes its connection to the master, and
-/// a master its connections to the slaves.
+/// Builds the response to GET_BROKER_HA_STATUS (907). A slave describes its connection to the
+/// master. A master describes its connections to the slaves.
 pub(crate) fn status(broker: &BrokerState) -> HARuntimeInfo {
     let to_long = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
     let confirm_offset = broker.store.confirm_offset();
 
     // In controller mode, a member without a role reports as a slave too.
     let is_slave = broker.node.role.role() == ReplicaRole::Slave;
-    if is_slave || (broker.controller_mode_state.get().is_some() && !broker.node.is_master()) {
+    let is_controller_mode = broker.controller_mode_state.get().is_some();
+    if is_slave || (is_controller_mode && !broker.node.is_master()) {
         let ha_client = broker.ha_client.status();
         return HARuntimeInfo {
             ha_client_runtime_info: HAClientRuntimeInfo {
@@ -241,18 +242,18 @@ pub(crate) fn status(broker: &BrokerState) -> HARuntimeInfo {
         };
     }
 
-    let written = broker.store.written_offset();
+    let written_offset = broker.store.written_offset();
     let ha_connection_info: Vec<_> = broker
         .replicas
         .slaves()
         .iter()
         .map(|replica| {
-            let acked = replica.acked_offset.load(Ordering::Relaxed);
+            let acked_offset = replica.acked_offset.load(Ordering::Relaxed);
             HAConnectionRuntimeInfo {
                 addr: replica.peer.to_string(),
-                diff: to_long(written.saturating_sub(acked)),
+                diff: to_long(written_offset.saturating_sub(acked_offset)),
                 in_sync: is_in_sync(broker, replica),
-                slave_ack_offset: to_long(acked),
+                slave_ack_offset: to_long(acked_offset),
                 transfer_from_where: to_long(replica.sent_offset.load(Ordering::Relaxed)),
                 transferred_byte_in_second: to_long(
                     replica.bytes_per_second.load(Ordering::Relaxed),
@@ -346,8 +347,8 @@ impl HaContext {
     }
 }
 
-/// Starts the replication thread; [`HaService::stop`] ends it. Does nothing with DLedger, where
-/// `listener` has no socket.
+/// Starts the replication thread, which runs until [`HaService::stop`] is called. In DLedger mode,
+/// `listener` has no socket, and no thread is started.
 pub(crate) fn start(
     broker: &Arc<BrokerState>,
     ha: &Arc<HaService>,
@@ -370,7 +371,8 @@ pub(crate) fn start(
         listener.register()?
     };
 
-    // Every broker accepts slaves. Its other tasks depend on whether its role is elected or fixed.
+    // Every broker runs the tasks that serve slaves. The `role_tasks` differ: a broker with
+    // failover has an elected role, and any other broker has a fixed role.
     let run = async move {
         let stop = context.ha.stop.clone();
         let role_tasks = async {
@@ -379,7 +381,7 @@ pub(crate) fn start(
                 None => tokio::join!(catch_up::run(&context), slave::run(&context)),
             }
         };
-        let tasks = async {
+        let all_tasks = async {
             tokio::join!(
                 master::accept(&context, listener),
                 master::tick_loop(&context),
@@ -388,7 +390,7 @@ pub(crate) fn start(
         };
         tokio::select! {
             () = stop.cancelled() => {}
-            () = tasks => {}
+            () = all_tasks => {}
         }
     };
 

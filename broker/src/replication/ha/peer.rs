@@ -128,22 +128,26 @@ impl EscapedMessageOffsets {
 }
 
 impl PeerReplicationInfo {
-    /// Describes this broker.
+    /// Collects the identity, the role and the log range that this broker reports to its
+    /// replication peers.
     fn of(broker: &BrokerState) -> Self {
         let role = broker.node.role.current();
         let store = &broker.store;
 
-        let member = broker
+        let group_member = broker
             .controller_mode_state
             .get()
             .map(|election| election.replica());
-        // Read the end of the log now, and its start later. Otherwise a deletion in between could
-        // make the log look longer than it is.
+
+        // Read the end of the log here, before `min_phy_offset` is read below. In the opposite order, a
+        // deletion of files between the two reads could make the log look longer than it is.
         let confirm_offset = store.confirm_offset();
         let written_offset = store.written_offset();
 
-        let master = member.filter(|member| member.leading_epoch().is_some());
-        let epochs = master.map(|master| master.epochs().clone());
+        // Only an elected master in controller mode reports the epochs of its log.
+        let elected_master = group_member.filter(|member| member.leading_epoch().is_some());
+        let epochs = elected_master.map(|master| master.epochs().clone());
+        let is_elected_master = epochs.is_some();
 
         Self {
             features: if broker.state_log.is_attached() {
@@ -154,11 +158,11 @@ impl PeerReplicationInfo {
             cluster_name: broker.node.settings.raw_config.broker_cluster_name.clone(),
             broker_name: broker.node.name().to_owned(),
             broker_id: role.broker_id,
-            // The role tells slaves whether they may connect. So a broker that accepts slaves
-            // calls itself master even before it serves clients, and a master whose lease has
-            // expired does not.
+            // Slaves connect only to a broker that reports "MASTER". So a broker that accepts
+            // slaves reports "MASTER" even before it serves clients. A master whose lease has
+            // expired reports "UNDECIDED".
             role: match role.role {
-                _ if epochs.is_some() => "MASTER",
+                _ if is_elected_master => "MASTER",
                 ReplicaRole::Master if broker.state_log.has_lease_expired() => "UNDECIDED",
                 ReplicaRole::Master => "MASTER",
                 ReplicaRole::Slave => "SLAVE",
@@ -298,10 +302,11 @@ pub(super) async fn end_acting(client: &RemotingClient, broker: &BrokerState, sl
 
 /// Serves EXCHANGE_BROKER_HA_INFO (906), which has two uses:
 ///
-/// - A returning master sends it to each slave, with its addresses, before it copies their offsets
-///   and registers. The slave stops acting for the master, and connects to it.
-/// - A starting 5.x slave sends it to its master, without addresses. The master responds with its
-///   own.
+/// - A master that has restarted sends the request to each slave, to announce its addresses. It
+///   does so before it copies the slaves' offsets and registers with the name servers. The slave
+///   stops acting as master, and connects to the master.
+/// - A starting 5.x slave sends the request to its master, without addresses. The master responds
+///   with the master's addresses.
 pub(crate) fn exchange_ha_info(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -315,26 +320,29 @@ pub(crate) fn exchange_ha_info(
     match (master_ha_address, role) {
         (Some(master_ha_address), ReplicaRole::Slave) => {
             let now = broker.node.clock.monotonic();
-            if !broker.acting_master.end_for_master(now, END_ACTING_WAIT) {
+            let has_stopped_acting = broker.acting_master.end_for_master(now, END_ACTING_WAIT);
+            if !has_stopped_acting {
                 return RemotingCommand::error(
                     response_code::SYSTEM_BUSY,
                     "this slave is still sending messages to another master",
                 );
             }
 
-            // A stock master registers only once this slave copies its log, so use the announced
-            // replication address at once. Keep the announced main address out of the role: the
-            // slave would copy metadata from there, and a returning master's metadata is stale.
-            // That address comes from the name servers later.
-            let announced_address = request
+            // The announced main address is only remembered, and not stored in the role. The slave
+            // copies metadata from the address in the role, and the metadata of a restarted master
+            // is still stale. The role gets the main address later, from the name servers.
+            let announced_main_address = request
                 .ext(MASTER_ADDRESS)
                 .filter(|address| !address.is_empty());
             broker.ha_client.update(|ha_client| {
-                ha_client.announced_master_address = announced_address.map(str::to_owned)
+                ha_client.announced_master_address = announced_main_address.map(str::to_owned)
             });
-            Leadership::of(broker).update_master(|current| {
-                if current.address.is_none() {
-                    current.ha_address = Some(master_ha_address.to_owned());
+
+            // An Apache master registers only after this slave has begun to copy its log. So use
+            // the announced replication address at once, unless a master is known already.
+            Leadership::of(broker).update_master(|known_master| {
+                if known_master.address.is_none() {
+                    known_master.ha_address = Some(master_ha_address.to_owned());
                 }
             });
             success
@@ -566,12 +574,14 @@ async fn call_peer_info(
     Ok((info.features & FEATURE_EXACT_START != 0).then_some(info))
 }
 
-/// The address at which this broker sends its requests to the master.
+/// Returns the address at which this slave sends remoting requests to its master.
 ///
-/// `reported` is the master's address from the name servers. Its host is `brokerIP1`, which is for
-/// clients and may be unreachable from here. The replication address has the host `brokerIP2`,
-/// which is for slaves. So this returns the main port at that host if the master responds there,
-/// and otherwise `reported`.
+/// `reported` is the master's address according to the name servers. Its host is `brokerIP1`, which
+/// is meant for clients and may be unreachable from here. The master's replication address has the
+/// host `brokerIP2`, which is meant for slaves.
+///
+/// So this tries the host of the replication address with the port of `reported`. If the master
+/// does not respond there, the result is `reported`.
 pub(crate) async fn main_address(
     client: &RemotingClient,
     broker: &BrokerState,
@@ -589,9 +599,11 @@ pub(crate) async fn main_address(
         return reported.to_owned();
     };
 
-    // Check who responds: behind a gateway, this port may belong to another broker.
+    // Check that it is the master that responds at `candidate`. Behind a gateway, the port may
+    // belong to another broker.
     let is_master = match fetch_peer_info(client, &candidate).await {
         Ok(Some(info)) => info.address == reported,
+        // An Apache broker has no peer info, so compare its broker name instead.
         Ok(None) => {
             let name = fetch_upstream_config(client, &candidate, "brokerName").await;
             name.is_ok_and(|name| name.as_ref() == Some(&config.broker_name))

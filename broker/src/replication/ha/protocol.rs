@@ -182,11 +182,13 @@ pub struct HaTransferStreamDecoder {
 }
 
 impl HaTransferStreamDecoder {
-    /// Takes the next event off `input`; `None` if it needs more bytes.
+    /// Parses the next event of the replication stream, and advances `input` past it. Returns
+    /// `None` if more bytes are needed.
     ///
-    /// The stream is a sequence of chunks. Each has a header, with an 8-byte position and a 4-byte
-    /// size, followed by that many bytes of the log. Size 0 and two negative sizes mark headers
-    /// without data.
+    /// The stream is a sequence of chunks. A chunk has a header, with an 8-byte log position and a
+    /// 4-byte size, followed by that many bytes of the log. Three special sizes mark a header
+    /// without data: 0 for a heartbeat, [`CONFIRM_SIZE`] for a confirm offset, and [`PING_SIZE`]
+    /// for a ping. In a ping, the position field holds a time.
     pub fn next<'a>(
         &mut self,
         input: &mut &'a [u8],

@@ -14,14 +14,15 @@ use super::catch_up::registered_slaves;
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 impl HaService {
-    /// Hands over from a stopping master, which already rejects sends but is still registered.
+    /// Hands over the work of a stopping master. The master already rejects sends, but is still
+    /// registered with the name servers.
     ///
-    /// Waits until its running slaves have the current log. In controller mode, it also waits until
-    /// a successor is elected, if there is a candidate. Gives up at `deadline`.
+    /// Waits until the running slaves have copied the master's log. In controller mode, also waits
+    /// until a successor is elected, if there is a candidate. Gives up at `deadline`.
     pub(crate) async fn retire(&self, broker: &BrokerState, deadline: Instant) {
-        let end = broker.store.written_offset();
+        let log_end = broker.store.written_offset();
         let election_wait = broker.node.settings.election_timeout.duration() * 3 / 2;
-        let mut catch_up = SlaveDrainProgress::new(broker, end);
+        let mut catch_up = SlaveDrainProgress::new(broker, log_end);
 
         let handover = async {
             // With fixed roles, there is nothing to wait for but the slaves.
@@ -32,7 +33,8 @@ impl HaService {
                 return;
             };
 
-            // Tell the controller at once that this master stops, so that it names a successor.
+            // Tell the controller at once that this master is stopping, so that the controller
+            // names a successor.
             failover.report_now();
             let mut last_leading_at = Instant::now();
             loop {
@@ -41,13 +43,13 @@ impl HaService {
                     ReplicaActivityInEpoch::Leading => {
                         last_leading_at = Instant::now();
                         !catch_up.has_finished().await
-                            || failover.could_lose(end)
+                            || failover.could_lose(log_end)
                             || failover.expects_successor()
                     }
-                    // The slaves have the whole log. Stay for as long as an election may take, in
-                    // order to forward requests to the next master.
+                    // This master has resigned, and the slaves have the whole log. Stay for as long
+                    // as an election may take, in order to forward requests to the next master.
                     ReplicaActivityInEpoch::Resigned => last_leading_at.elapsed() < election_wait,
-                    // Another member leads, or this one never did.
+                    // Another member leads, or this broker has never led.
                     _ => false,
                 };
                 if !must_stay {
@@ -59,7 +61,7 @@ impl HaService {
 
         if timeout_at(deadline, handover).await.is_err() {
             tracing::warn!(
-                end,
+                end = log_end,
                 "shutdownGracePeriodMs has passed, and a slave may lack the end of the log: keep this broker's volume"
             );
         }

@@ -76,48 +76,52 @@ impl MasterEndpoints {
     }
 }
 
-/// Follows the master whenever this broker is a slave, and reconnects with a growing pause. Returns
-/// when the role channel closes.
+/// Replicates the master's log whenever this broker is a slave. After a connection ends, reconnects
+/// with exponential backoff. Returns when the channel that announces the broker's role is closed.
 pub(super) async fn run(context: &HaContext) {
     let broker = &context.broker;
-    let mut role = broker.node.role.subscribe();
+    let mut role_receiver = broker.node.role.subscribe();
     let mut retry_pause = MIN_RETRY_PAUSE;
     let mut log_throttle = LogThrottle::for_starting_peer(Instant::now());
 
     loop {
-        let endpoints = MasterEndpoints::of(context, &role.borrow_and_update());
-        let Some(target) = endpoints else {
+        let endpoints = MasterEndpoints::of(context, &role_receiver.borrow_and_update());
+
+        // If this broker is not a slave, or knows no master, wait for the role to change.
+        let Some(master_endpoints) = endpoints else {
             broker
                 .ha_client
                 .set_disconnected(ReplicationError::MainAddressUnknown.to_string());
-            if role.changed().await.is_err() {
+            if role_receiver.changed().await.is_err() {
                 return;
             }
             continue;
         };
 
-        // Follow the master until the connection ends (`Some`) or the master's address changes
-        // (`None`).
+        // Follow the master until the connection ends, or until the master's address changes.
+        // `connection_result` is `None` if the address has changed.
         let initial_offset = broker.store.appended_offset();
         let started_at = Instant::now();
-        let outcome = {
-            let mut following = pin!(follow(context, &target));
+        let connection_result = {
+            let mut following = pin!(follow(context, &master_endpoints));
             loop {
                 tokio::select! {
                     result = following.as_mut() => break Some(result),
-                    changed = role.changed() => {
+                    changed = role_receiver.changed() => {
                         if changed.is_err() {
                             return;
                         }
-                        let current = MasterEndpoints::of(context, &role.borrow_and_update());
-                        if !current.is_some_and(|current| current.agrees_with(&target)) {
+                        let current = MasterEndpoints::of(context, &role_receiver.borrow_and_update());
+                        let is_same_master =
+                            current.is_some_and(|current| current.agrees_with(&master_endpoints));
+                        if !is_same_master {
                             break None;
                         }
                     }
                 }
             }
         };
-        let Some(result) = outcome else {
+        let Some(result) = connection_result else {
             broker
                 .ha_client
                 .set_disconnected("the master has another address now".to_owned());
@@ -130,7 +134,10 @@ pub(super) async fn run(context: &HaContext) {
             .to_string();
         if log_throttle.record_failure(Instant::now(), &reason) {
             tracing::warn!(
-                master = target.ha_address.as_deref().or(target.address.as_deref()),
+                master = master_endpoints
+                    .ha_address
+                    .as_deref()
+                    .or(master_endpoints.address.as_deref()),
                 reason,
                 "not following the master"
             );
@@ -143,7 +150,7 @@ pub(super) async fn run(context: &HaContext) {
             retry_pause = MIN_RETRY_PAUSE;
             log_throttle.record_success(Instant::now());
         }
-        let _ = timeout(retry_pause, role.changed()).await;
+        let _ = timeout(retry_pause, role_receiver.changed()).await;
         retry_pause = (retry_pause * 2).min(MAX_RETRY_PAUSE);
     }
 }
@@ -156,19 +163,24 @@ enum MasterSoftwareKind {
     Unknown,
 }
 
-/// Runs one replication connection, from the comparison of the logs until the connection ends.
-/// Returns `Ok` if the master has closed it.
-async fn follow(context: &HaContext, target: &MasterEndpoints) -> Result<(), ReplicationError> {
-    // Compare the logs before connecting, which also shows what kind of master this is.
+/// Runs one replication connection to the master: compares this slave's log with the master's log,
+/// connects, and copies the master's log. Returns `Ok` if the master has closed the connection.
+async fn follow(
+    context: &HaContext,
+    master_endpoints: &MasterEndpoints,
+) -> Result<(), ReplicationError> {
+    // Compare the two logs before connecting. The comparison also shows which software the master
+    // runs. It uses the master's main address, which serves requests, and not its replication
+    // address.
     wait_persisted(context).await?;
-    let main_address = find_main_address(context, target).await?;
-    let (master, _) = prepare_stream(context, target, &main_address).await?;
+    let main_address = find_main_address(context, master_endpoints).await?;
+    let (master_kind, _) = prepare_stream(context, master_endpoints, &main_address).await?;
 
-    let info = match &master {
+    let info = match &master_kind {
         MasterSoftwareKind::RocketCluster(info) => Some(info),
         MasterSoftwareKind::Apache | MasterSoftwareKind::Unknown => None,
     };
-    let ha_address = target
+    let ha_address = master_endpoints
         .ha_address
         .as_ref()
         .or(info.map(|info| &info.ha_address))
@@ -177,19 +189,22 @@ async fn follow(context: &HaContext, target: &MasterEndpoints) -> Result<(), Rep
     let mut stream = connect(context, ha_address, is_rocketcluster).await?;
 
     // Compare again, because the master may have restarted with another log since the first
-    // comparison. A later restart is noticed, because it closes the connection.
-    let (current_master, start) = prepare_stream(context, target, &main_address).await?;
-    if discriminant(&current_master) != discriminant(&master) {
+    // comparison. A restart after this point needs no check, because it closes the connection.
+    let (current_master_kind, start) =
+        prepare_stream(context, master_endpoints, &main_address).await?;
+    if discriminant(&current_master_kind) != discriminant(&master_kind) {
         return Err(ReplicationError::MasterReplaced);
     }
 
     record_connection(context, ha_address, is_rocketcluster);
 
-    // While copying, poll the main port for the end of the master's log, to know the lag.
-    let is_main_known = !matches!(master, MasterSoftwareKind::Unknown);
-    let polled_address = is_main_known.then_some(main_address.as_str());
+    // While copying, poll the master's main address for the end of its log, to know this slave's
+    // lag. The polling never ends by itself.
+    let is_main_address_known = !matches!(master_kind, MasterSoftwareKind::Unknown);
+    let polled_address = is_main_address_known.then_some(main_address.as_str());
+    let copy_until = None;
     tokio::select! {
-        result = copy(context, &mut stream, start, None) => result,
+        result = copy(context, &mut stream, start, copy_until) => result,
         () = poll_master_end(context, polled_address, is_rocketcluster) => Ok(()),
     }
 }
@@ -224,15 +239,22 @@ pub(super) fn default_main_address(ha_address: &str) -> Option<String> {
     ))
 }
 
-/// Finds out what kind of master this is, and prepares this log for its stream. Returns the kind,
-/// and the position at which the stream must begin.
+/// Finds out which software the master runs, and prepares this slave's log for the master's
+/// replication stream. Returns the kind of software, and the position at which the stream must
+/// begin.
+///
+/// `main_address` is the address on which the master serves requests, as opposed to its replication
+/// address.
 async fn prepare_stream(
     context: &HaContext,
-    target: &MasterEndpoints,
+    master_endpoints: &MasterEndpoints,
     main_address: &str,
 ) -> Result<(MasterSoftwareKind, HaStreamStartPosition), ReplicationError> {
     let broker = &context.broker;
-    let prepared = match peer::fetch_master_info(&context.client, broker, main_address).await {
+
+    // Only a RocketCluster master answers with its replication info.
+    let kind_and_start = match peer::fetch_master_info(&context.client, broker, main_address).await
+    {
         Ok(Some(info)) => {
             check_ha_master_address(context, main_address, &info).await?;
             let start = align_with_master(context, main_address, &info).await?;
@@ -242,11 +264,12 @@ async fn prepare_stream(
             MasterSoftwareKind::Apache,
             align_with_upstream(context, main_address).await?,
         ),
-        // The main address was only a guess, and no name server can correct it. Follow without
-        // any checks, as a stock slave does.
+        // The master's main address is not known, so `main_address` was only a guess, and the guess
+        // was wrong. There is no name server to ask either. Replicate without any checks, as an
+        // Apache slave does.
         Err(error)
             if error.is_connection_refused()
-                && target.address.is_none()
+                && master_endpoints.address.is_none()
                 && broker.node.config().namesrv_addr.is_empty() =>
         {
             let start = match broker.store.appended_offset() {
@@ -258,11 +281,12 @@ async fn prepare_stream(
         Err(error) => return Err(error.into()),
     };
 
-    // Metadata is copied only from a master whose log is related, so record that this one's is.
+    // Record that the master's log was not refused as unrelated to this slave's log. Only then may
+    // the slave copy the master's metadata.
     broker
         .ha_client
         .update(|ha_client| ha_client.is_master_log_unrelated = Some(false));
-    Ok(prepared)
+    Ok(kind_and_start)
 }
 
 /// Fails if `haMasterAddress` is known to point to a broker other than this master, as it does
@@ -321,15 +345,19 @@ async fn align_with_master(
     ))
 }
 
-/// Prepares this log for the stream of a stock master, whose log cannot be compared. Returns the
-/// position at which the stream must begin.
+/// Prepares this slave's log for the stream of an upstream (Apache) master. Such a master offers no
+/// way to compare the two logs. Returns the position at which the stream must begin.
 async fn align_with_upstream(
     context: &HaContext,
     main_address: &str,
 ) -> Result<HaStreamStartPosition, ReplicationError> {
     let store = &context.broker.store;
-    let name = peer::fetch_upstream_config(&context.client, main_address, "brokerName").await?;
-    if let Some(broker_name) = name.filter(|name| name != context.broker.node.name()) {
+
+    // Check that the master belongs to this slave's broker group, and uses the same segment size.
+    let master_broker_name =
+        peer::fetch_upstream_config(&context.client, main_address, "brokerName").await?;
+    if let Some(broker_name) = master_broker_name.filter(|name| name != context.broker.node.name())
+    {
         let address = main_address.to_owned();
         return Err(ReplicationError::UpstreamGroupMismatch {
             address,
@@ -340,15 +368,17 @@ async fn align_with_upstream(
         check_segment_size(store, main_address, size)?;
     }
 
-    // If a file is missing in the middle of this log, and the master still has that part, copy
-    // again from there.
+    // If a file is missing in the middle of this slave's log, and the master still has that range,
+    // truncate the log at the gap. The stream then copies everything from the gap on.
     if let Some(gap_start) = store.first_missing()
-        && let Some((min, end)) = peer::fetch_upstream_range(&context.client, main_address).await?
-        && (min..end).contains(&gap_start)
+        && let Some((master_start, master_end)) =
+            peer::fetch_upstream_range(&context.client, main_address).await?
+        && (master_start..master_end).contains(&gap_start)
     {
         truncate_log(context, gap_start).await?;
     }
 
+    // An empty log starts at the master's oldest position. Any other log continues at its own end.
     match store.appended_offset() {
         0 => oldest_upstream_position(context, main_address).await,
         end => Ok(HaStreamStartPosition::At(end)),
@@ -423,8 +453,11 @@ pub(super) fn check_identity(
     check_segment_size(&context.broker.store, address, info.segment_size)
 }
 
-/// Opens a connection for a stream, trying each IP address of the host in turn. TLS is used only
-/// with a RocketCluster broker, because a stock broker's replication port does not support it.
+/// Opens a replication connection to the master at `address`, trying each of the host's IP
+/// addresses in turn.
+///
+/// `is_rocketcluster` says whether the master is a RocketCluster broker. Only then is TLS used,
+/// because the replication port of an Apache broker does not support it.
 pub(super) async fn connect(
     context: &HaContext,
     address: &str,
@@ -435,17 +468,17 @@ pub(super) async fn connect(
         error,
     };
 
-    let attempt = async {
+    let connect_to_any_ip = async {
         let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
-        for target in context.resolver.lookup(address).await? {
-            match TcpStream::connect(target).await {
+        for socket_address in context.resolver.lookup(address).await? {
+            match TcpStream::connect(socket_address).await {
                 Ok(stream) => return Ok(stream),
                 Err(error) => last_error = error,
             }
         }
         Err(last_error)
     };
-    let stream = timeout(CONNECT_TIMEOUT, attempt)
+    let stream = timeout(CONNECT_TIMEOUT, connect_to_any_ip)
         .await
         .unwrap_or_else(|elapsed| Err(elapsed.into()))
         .map_err(connect_error)?;
@@ -454,22 +487,24 @@ pub(super) async fn connect(
     if !is_rocketcluster {
         return Ok(MaybeTlsStream::Plain(stream));
     }
-    let encrypted = context.broker.node.tls.connect(address, stream).await;
-    encrypted.map_err(connect_error)
+    let tls_result = context.broker.node.tls.connect(address, stream).await;
+    tls_result.map_err(connect_error)
 }
 
-/// Waits until everything received is written, and also flushed if this slave acknowledges only
-/// flushed data.
+/// Waits until all data that this slave has received from its master is written to the log. With
+/// `haSlaveAckAfterFlush`, also waits until that data is flushed to disk.
 pub(super) async fn wait_persisted(context: &HaContext) -> Result<(), ReplicationError> {
     let store = &context.broker.store;
     store.drive();
 
+    // `drive` writes the pending data, unless another thread is already writing. So drive again
+    // after each short wait, until nothing is pending.
     let all_written = async {
         while store.written_offset() < store.appended_offset() {
-            let ready = || store.written_offset() >= store.appended_offset();
+            let is_all_written = || store.written_offset() >= store.appended_offset();
             let _ = timeout(
                 BUSY_PAUSE,
-                context.ha.growth_notifier.wait_for_growth(ready),
+                context.ha.growth_notifier.wait_for_growth(is_all_written),
             )
             .await;
             store.drive();
@@ -481,9 +516,9 @@ pub(super) async fn wait_persisted(context: &HaContext) -> Result<(), Replicatio
 
     let config = &context.broker.node.settings.raw_config;
     if config.ha_slave_ack_after_flush {
-        let task_store = Arc::clone(store);
+        let store_for_task = Arc::clone(store);
         let is_flushed = spawn_blocking(move || {
-            task_store.wait_flushed(task_store.written_offset(), DRAIN_TIMEOUT)
+            store_for_task.wait_flushed(store_for_task.written_offset(), DRAIN_TIMEOUT)
         })
         .await?;
         if !is_flushed {
@@ -493,56 +528,57 @@ pub(super) async fn wait_persisted(context: &HaContext) -> Result<(), Replicatio
     Ok(())
 }
 
-/// Makes this log a prefix of the master's log: truncates what the master does not have, or empties
-/// the log. `info` describes the master at `address`.
+/// Makes this slave's log a prefix of the master's log, by truncating or emptying the slave's log.
+/// `master` describes the master at `address`.
 ///
-/// Fails rather than discard this whole log if the master's log is empty, or covers the same
-/// positions with other messages.
+/// Fails in two cases, in which the slave's log may be the only copy of its messages: if the
+/// master's log is empty, or if the two logs overlap in position but have no message in common.
 pub(super) async fn align(
     context: &HaContext,
     address: &str,
-    info: &PeerReplicationInfo,
+    master: &PeerReplicationInfo,
 ) -> Result<(), ReplicationError> {
     let store = &context.broker.store;
-    let start = store.min_phy_offset();
-    let end = store.written_offset();
+    let local_start = store.min_phy_offset();
+    let local_end = store.written_offset();
 
-    // An empty log only has to begin where the master's begins.
-    if start == end {
-        return begin_at(store, info.min_phy_offset).await;
+    // If this slave's log is empty, it only has to begin where the master's log begins.
+    if local_start == local_end {
+        return begin_at(store, master.min_phy_offset).await;
     }
 
-    // The master has probably lost its volume, and this log may be the only copy.
-    if info.is_empty() {
+    // A master with an empty log has probably lost its volume, and this slave's log may be the only
+    // copy of the messages.
+    if master.is_empty() {
         context
             .broker
             .ha_client
             .update(|ha_client| ha_client.is_master_log_unrelated = Some(true));
         return Err(ReplicationError::MasterLogEmpty {
             address: address.to_owned(),
-            bytes: end - start,
+            bytes: local_end - local_start,
         });
     }
 
-    // Find where the logs begin to differ. A file that is missing in this log counts as a
-    // difference.
+    // Find where the two logs begin to differ. A file that is missing in the middle of this slave's
+    // log counts as a difference.
     let master_log = PeerLogClient {
         client: &context.client,
         address,
     };
-    let comparison = match divergence::missing_here(store, &master_log, info).await? {
-        Some(from) => CommitLogComparison::SameUntil(from),
-        None => divergence::compare(store, &master_log, info).await?,
+    let comparison = match divergence::missing_here(store, &master_log, master).await? {
+        Some(gap_start) => CommitLogComparison::SameUntil(gap_start),
+        None => divergence::compare(store, &master_log, master).await?,
     };
 
     let cut_at = match comparison {
-        CommitLogComparison::Same if end <= info.written_offset => return Ok(()),
-        CommitLogComparison::Same => info.written_offset,
-        CommitLogComparison::SameUntil(common) => common,
-        // The logs cover common positions but share nothing, and this log has at least one whole
-        // message. Refuse to discard it.
+        CommitLogComparison::Same if local_end <= master.written_offset => return Ok(()),
+        CommitLogComparison::Same => master.written_offset,
+        CommitLogComparison::SameUntil(common_end) => common_end,
+        // The two logs overlap in position but have no message in common, and this slave's log has
+        // at least one whole message. Refuse to discard the slave's log.
         CommitLogComparison::NothingInCommon
-            if info.min_phy_offset < end && store.confirm_offset() > start =>
+            if master.min_phy_offset < local_end && store.confirm_offset() > local_start =>
         {
             context
                 .broker
@@ -550,27 +586,30 @@ pub(super) async fn align(
                 .update(|ha_client| ha_client.is_master_log_unrelated = Some(true));
             return Err(ReplicationError::UnrelatedLogs {
                 address: address.to_owned(),
-                local: start..end,
-                remote: info.min_phy_offset..info.written_offset,
+                local: local_start..local_end,
+                remote: master.min_phy_offset..master.written_offset,
             });
         }
-        // The master deleted old files while this slave was offline, or not even the first message
-        // arrived completely.
+        // Discarding this slave's log is safe. Either the master deleted the common files while
+        // this slave was offline, or this slave has not received one whole message yet.
         CommitLogComparison::NothingInCommon => {
             tracing::warn!(
-                "this log ({start} to {end}) has nothing in common with the master's ({} to {}): copying all of it",
-                info.min_phy_offset,
-                info.written_offset
+                "this log ({local_start} to {local_end}) has nothing in common with the master's ({} to {}): copying all of it",
+                master.min_phy_offset,
+                master.written_offset
             );
-            discard_log_from(context, start).await?;
-            return begin_at(store, info.min_phy_offset).await;
+            discard_log_from(context, local_start).await?;
+            return begin_at(store, master.min_phy_offset).await;
         }
     };
 
+    // Truncate the log. `kept_end` normally returns `cut_at`, but keeps nothing if the truncation
+    // would undo the deletion of a topic. A log that is now empty begins where the master's log
+    // begins.
     let kept_offset = kept_end(context, cut_at);
     truncate_log(context, kept_offset).await?;
-    if kept_offset == start {
-        begin_at(store, info.min_phy_offset).await?;
+    if kept_offset == local_start {
+        begin_at(store, master.min_phy_offset).await?;
     }
     Ok(())
 }
@@ -678,12 +717,14 @@ pub(super) async fn poll_master_end(
     }
 }
 
-/// Requests the stream from `start`, and appends it to the log until the master closes the
-/// connection, or until the log reaches `until`.
+/// Asks the master to stream its log from `start`, and appends the stream to this slave's log.
+/// Returns when the master closes the connection, or when this slave's log reaches `until`.
 ///
-/// The slave acknowledges data by reporting the end of its log, whenever that has advanced and at
-/// least once per heartbeat interval. In controller mode it also echoes the master's pings, with
-/// the complement of their time, and applies the master's confirm offset.
+/// The slave acknowledges data by reporting the end of its log. It reports whenever that end has
+/// advanced, and at least once per heartbeat interval.
+///
+/// In controller mode, the master also sends pings and its confirm offset. The slave echoes each
+/// ping with the bitwise complement of the ping's timestamp, and applies the confirm offset.
 pub(super) async fn copy(
     context: &HaContext,
     stream: &mut MaybeTlsStream,
@@ -711,8 +752,9 @@ pub(super) async fn copy(
     let mut last_write_at = Instant::now();
     let mut appender = HaStreamAppender::new(context);
 
-    // In controller mode: the failover service, and the epoch of this stream.
-    let member = match (context.failover(), start) {
+    // `controller_mode` is set only in controller mode. It holds the failover service, and the
+    // epoch of the master that sends this stream.
+    let controller_mode = match (context.failover(), start) {
         (Some(failover), HaStreamStartPosition::Member(handshake)) => {
             Some((failover, handshake.master_epoch))
         }
@@ -723,21 +765,21 @@ pub(super) async fn copy(
     let mut input = vec![0; READ_BUFFER_BYTES];
     let mut tick = interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let mut meter = ThroughputMeter::default();
+    let mut throughput_meter = ThroughputMeter::default();
 
     loop {
         if until.is_some_and(|until| store.written_offset() >= until) {
             return Ok(());
         }
 
-        let has_unreported = reported_offset < store.appended_offset();
+        let has_unreported_data = reported_offset < store.appended_offset();
         let log_grown = context
             .ha
             .growth_notifier
             .wait_for_growth(|| ackable_offset() > reported_offset);
 
-        // Wait for data, for the store to make progress, or for the next tick. Each of them may set
-        // the offset to report, which is sent below.
+        // Wait for data, for the store to make progress, or for the next tick. Each of these events
+        // may set `offset_to_report`, which is sent to the master after the `select!`.
         let mut offset_to_report = None;
         let mut ping_echo = None;
         tokio::select! {
@@ -746,30 +788,30 @@ pub(super) async fn copy(
                 Ok(length) => {
                     last_read_at = Instant::now();
                     let bytes = appender.feed(&input[..length]).await?;
-                    meter.count(context, bytes);
+                    throughput_meter.count(context, bytes);
                     if acks_after_flush {
                         store.request_flush();
                     }
                     if ackable_offset() > reported_offset {
                         offset_to_report = Some(ackable_offset());
                     }
-                    if let Some((failover, epoch)) = member {
-                        let may_confirm = failover.member().master_heard(epoch, failover.now());
+                    if let Some((failover, epoch)) = controller_mode {
+                        let may_extend_lease = failover.member().master_heard(epoch, failover.now());
                         if let Some(time_ms) = appender.unanswered_ping_time_ms.take() {
-                            // Always respond with a report, to show that this slave is alive. An
-                            // echo also extends the master's lease, so it needs `may_confirm`.
+                            // Always answer a ping with a report, to show that this slave is alive.
+                            // An echo also extends the master's lease, which is not always allowed.
                             offset_to_report = Some(ackable_offset());
-                            ping_echo = may_confirm.then_some(!time_ms);
+                            ping_echo = may_extend_lease.then_some(!time_ms);
                         }
                     }
                 }
                 Err(error) => return Err(error.into()),
             },
-            () = log_grown, if has_unreported => {
+            () = log_grown, if has_unreported_data => {
                 if ackable_offset() > reported_offset {
                     offset_to_report = Some(ackable_offset());
                 } else {
-                    // The appended data is not written or flushed yet, so help it along.
+                    // The appended data is not written or flushed yet, so drive the store.
                     store.drive();
                 }
             }
@@ -777,10 +819,10 @@ pub(super) async fn copy(
                 if last_read_at.elapsed() > idle_timeout {
                     return Err(ReplicationError::IdleTimeout(idle_timeout));
                 }
-                if acks_after_flush && has_unreported {
+                if acks_after_flush && has_unreported_data {
                     store.request_flush();
                 }
-                meter.tick(context);
+                throughput_meter.tick(context);
                 if last_write_at.elapsed() >= heartbeat_interval {
                     offset_to_report = Some(ackable_offset());
                 }
@@ -792,7 +834,7 @@ pub(super) async fn copy(
                 end <= store.written_offset(),
                 "a slave reports bytes that it lacks"
             );
-            // The echo of a ping, if there is one, follows the position in the same write.
+            // Send the offset. If there is a ping echo, it follows in the same write.
             let values = [end, ping_echo.unwrap_or(0)].map(u64::to_be_bytes);
             let value_count = if ping_echo.is_some() { 2 } else { 1 };
             stream
@@ -807,12 +849,12 @@ pub(super) async fn copy(
                 .update(|ha_client| ha_client.last_write_ms = now_ms);
         }
 
-        // Apply the master's confirm offset only after sending the report. Applying it fills the
-        // consume queues, and the master should not have to wait for that.
-        if let (Some((failover, epoch)), Some(confirm)) =
-            (member, appender.pending_confirm_offset.take())
+        // Apply the master's confirm offset only after sending the report. Applying the offset
+        // fills the consume queues, and the master should not have to wait for that work.
+        if let (Some((failover, epoch)), Some(confirm_offset)) =
+            (controller_mode, appender.pending_confirm_offset.take())
         {
-            failover.master_confirmed(epoch, confirm);
+            failover.master_confirmed(epoch, confirm_offset);
         }
     }
 }
@@ -844,42 +886,52 @@ impl<'a> HaStreamAppender<'a> {
         }
     }
 
-    /// Handles the bytes of one read: appends the log data, and keeps the last confirm offset and
-    /// ping for the caller. Returns how many bytes of the log were appended.
+    /// Handles the bytes of one read from the master. Log data is appended to this slave's log. The
+    /// latest confirm offset and the latest ping are stored in `self`, where the caller picks them
+    /// up. Returns how many bytes were appended to the log.
     ///
-    /// Fails if the stream does not continue at the end of this log. Only a log that ends at 0
-    /// accepts any position, because a stock master then begins with its last file.
+    /// Fails if the stream does not continue at the end of this slave's log. The exception is a log
+    /// that ends at 0. It accepts any position, because an Apache master then streams from the
+    /// start of its last file.
     async fn feed(&mut self, mut input: &[u8]) -> Result<u64, ReplicationError> {
         let store = &self.ha_context.broker.store;
         let ha_client = &self.ha_context.broker.ha_client;
-        let mut log_bytes = 0;
+        let mut appended_bytes = 0;
 
         while let Some(event) = self.chunks.next(&mut input)? {
             match event {
                 HaStreamEvent::Confirm(position) => self.pending_confirm_offset = Some(position),
                 HaStreamEvent::Ping(time_ms) => self.unanswered_ping_time_ms = Some(time_ms),
                 HaStreamEvent::Heartbeat(position) => {
-                    let end = store.appended_offset();
-                    if end != 0 && position != end {
-                        return Err(ReplicationError::PositionMismatch { position, end });
+                    let local_end = store.appended_offset();
+                    if local_end != 0 && position != local_end {
+                        return Err(ReplicationError::PositionMismatch {
+                            position,
+                            end: local_end,
+                        });
                     }
                     ha_client.observe_master_end(position);
                 }
                 HaStreamEvent::Begin { position, size } => {
-                    let end = store.appended_offset();
-                    if end == 0 && position != 0 {
+                    let local_end = store.appended_offset();
+                    if local_end == 0 && position != 0 {
                         begin_at(store, position)
                             .await
                             .map_err(|error| ReplicationError::BeginAtLastFile(Box::new(error)))?;
-                    } else if position != end {
-                        return Err(ReplicationError::PositionMismatch { position, end });
+                    } else if position != local_end {
+                        return Err(ReplicationError::PositionMismatch {
+                            position,
+                            end: local_end,
+                        });
                     }
                     ha_client.observe_master_end(position + u64::from(size));
                 }
                 HaStreamEvent::Data {
                     position, bytes, ..
                 } => {
-                    // If this log ends with a whole record, the stream must begin with a record.
+                    // If this slave's log ends with a whole record, the stream must begin with a
+                    // new record. The log ends with a whole record if its end equals the confirm
+                    // offset.
                     let is_first_data = !self.has_appended;
                     self.has_appended = true;
                     if is_first_data
@@ -890,13 +942,13 @@ impl<'a> HaStreamAppender<'a> {
                     }
 
                     self.append(position, bytes).await?;
-                    log_bytes += bytes.len() as u64;
+                    appended_bytes += bytes.len() as u64;
                 }
             }
         }
 
         store.drive();
-        Ok(log_bytes)
+        Ok(appended_bytes)
     }
 
     /// Appends `bytes` at `position`, and waits for as long as the store is busy.

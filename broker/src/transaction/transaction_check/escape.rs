@@ -68,52 +68,60 @@ impl TransactionCheckService {
         NextStep::Retry(RETRY_INTERVAL)
     }
 
-    /// Sends every open half message to another master, once. A rejected message stays open, and
-    /// the others are still sent. Returns the error of the first rejection.
-    fn send_open(&self, others: &dyn EscapeBridge) -> Result<(), EscapeError> {
+    /// Makes one attempt to send each open half message to the master of another broker group. A
+    /// rejected message stays open, and does not keep the remaining messages from being sent.
+    /// Returns the error of the first rejection.
+    fn send_open(&self, other_masters: &dyn EscapeBridge) -> Result<(), EscapeError> {
         let table = &self.state.half_messages;
-        let end = self.state.store.max_offset(TRANS_HALF_TOPIC, 0);
+        let end_offset = self.state.store.max_offset(TRANS_HALF_TOPIC, 0);
         let mut next_offset = 0;
         let mut result = Ok(());
         while !self.is_stopped() {
-            let offsets = table.open(next_offset, end, BATCH_MESSAGES);
-            let Some(last) = offsets.last() else { break };
-            next_offset = last + 1;
-            let records = self.read_open_records(offsets, end);
+            let offsets = table.open(next_offset, end_offset, BATCH_MESSAGES);
+            let Some(last_offset) = offsets.last() else {
+                break;
+            };
+            next_offset = last_offset + 1;
+            let records = self.read_open_records(offsets, end_offset);
 
-            // Do not send a message whose transaction has ended, for example through its original.
-            // Also send only one message per original: if the log was truncated right after a copy
-            // was made, both the copy and its original are open.
+            // A half message can be in the queue several times: as the original, and as copies that
+            // were appended again later. All of them belong to one transaction.
+            //
+            // Skip a message whose transaction has ended. Also send only one message for each
+            // transaction, because an original and its copy are both open if the log was truncated
+            // right after the copy was made.
             let is_ended = |half: &HalfMessage<'_>| {
                 table.is_finished(half.offset) || is_of_deleted_topic(&self.state, half)
             };
             let mut original_offsets = HashSet::new();
             let (to_send, skipped): (Vec<_>, Vec<_>) = records
                 .iter()
-                .filter_map(|r| HalfMessage::parse(r))
+                .filter_map(|record| HalfMessage::parse(record))
                 .partition(|half| {
+                    // `insert` returns false if the batch already has a message with the same original.
                     !is_ended(half) && original_offsets.insert(half.offset.original_queue_offset)
                 });
 
             let messages: Vec<_> = to_send.iter().map(outgoing).collect();
-            for (half, outcome) in to_send.iter().zip(others.send(&messages)) {
+            for (half, outcome) in to_send.iter().zip(other_masters.send(&messages)) {
                 match outcome {
                     Ok(()) => {
-                        table.finish(half.offset, end);
+                        table.finish(half.offset, end_offset);
                         table
                             .record_escaped(half.offset.queue_offset..half.offset.queue_offset + 1);
                     }
                     Err(reason) if result.is_ok() => result = Err(reason),
-                    Err(_) => {}
+                    Err(_) => {} // Only the first error is returned.
                 }
             }
 
-            // Close the ended messages too, so that the committed offset can pass them.
+            // Also close the skipped messages whose transactions have ended, so that the committed
+            // offset of the half queue can move past them.
             for half in skipped.iter().filter(|half| is_ended(half)) {
-                table.finish(half.offset, end);
-                table.mark_moved(half.offset, end);
+                table.finish(half.offset, end_offset);
+                table.mark_moved(half.offset, end_offset);
             }
-            self.commit_sent(end);
+            self.commit_sent(end_offset);
         }
         result
     }

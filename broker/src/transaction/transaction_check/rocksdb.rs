@@ -33,29 +33,34 @@ fn finished_position(op: &[u8]) -> Option<u64> {
 }
 
 impl TransactionCheckService {
-    /// Moves the open transactions to the ordinary half queue. Returns false if this has to be
-    /// retried.
+    /// Moves the transactions that an Apache broker has left open in its RocksDB half topic to the
+    /// ordinary half queue. Returns true if none is left, and false if the call has to be repeated.
     pub(super) fn take_over_from_rocksdb(&self) -> bool {
         let store = &self.state.store;
         let offsets = &self.state.metadata.offsets;
-        let end = store.max_offset(ROCKSDB_TRANS_HALF_TOPIC, 0);
-        let from = offsets
+
+        // The committed offset in the topic's only queue (0) tells how far earlier takeovers got.
+        let end_offset = store.max_offset(ROCKSDB_TRANS_HALF_TOPIC, 0);
+        let start_offset = offsets
             .query(GROUP, ROCKSDB_TRANS_HALF_TOPIC, 0)
             .unwrap_or(0);
-        if from >= end {
+        if start_offset >= end_offset {
             return true;
         }
 
-        let Ok(Some(open_positions)) = self.open_in_rocksdb(from) else {
+        // Find the log positions of the open half messages. Give up for now if a read fails or the
+        // service is stopping.
+        let Ok(Some(open_positions)) = self.open_in_rocksdb(start_offset) else {
             return false;
         };
 
+        // Move the half messages. Even if one move fails, wait until the earlier moves are written.
         let epoch = self.state.pending_send_acks.epoch();
-        let move_result = open_positions
+        let moved = open_positions
             .iter()
             .try_for_each(|position| self.move_to_half_queue(*position));
         let is_written = self.state.wait_written(store.appended_offset(), epoch);
-        if let Err(error) = move_result {
+        if let Err(error) = moved {
             tracing::debug!(%error, "open transactions of RocksDB are taken over later");
             return false;
         }
@@ -65,7 +70,7 @@ impl TransactionCheckService {
 
         let open = open_positions.len();
         tracing::info!(open, "took over the transactions that were kept in RocksDB");
-        offsets.commit(GROUP, ROCKSDB_TRANS_HALF_TOPIC, 0, end);
+        offsets.commit(GROUP, ROCKSDB_TRANS_HALF_TOPIC, 0, end_offset);
         true
     }
 
@@ -99,9 +104,11 @@ impl TransactionCheckService {
         Ok(Some(open_positions))
     }
 
-    /// Copies one open half message to the ordinary half queue. The copy is appended together with
-    /// an op message, so that it is made only once, and so that Apache's broker does not check the
-    /// original if it takes the store back.
+    /// Copies the open half message at the log position `position` to the ordinary half queue.
+    ///
+    /// The copy is appended together with an op message that marks the original as finished. So the
+    /// original is never copied twice, and Apache's broker does not check it if that broker uses
+    /// this store again.
     fn move_to_half_queue(&self, position: u64) -> Result<(), PutError> {
         let broker = &*self.state;
         let bytes = broker.store.record_at_known(position)?;
@@ -118,24 +125,28 @@ impl TransactionCheckService {
 
         let half_topic = on_demand_topic(broker, TRANS_HALF_TOPIC)?;
         let op_topic = on_demand_topic(broker, ROCKSDB_TRANS_OP_HALF_TOPIC)?;
-        let mut op = op_properties(HalfMessageState::Finished, 0);
+        let check_times = 0;
+        let mut op_message_properties = op_properties(HalfMessageState::Finished, check_times);
         for (name, value) in [
             (TRANSACTION_ID, half.unique_key().unwrap_or_default()),
             (TRANS_OFFSET, &position.to_string()),
             (property::REAL_TOPIC, half.real_topic),
         ] {
-            push_property(&mut op, name, value.as_bytes());
+            push_property(&mut op_message_properties, name, value.as_bytes());
         }
 
-        let properties = String::from_utf8_lossy(half.record.properties);
+        let op_body = [0];
+        let half_properties = String::from_utf8_lossy(half.record.properties);
         let messages = [
-            copy_of(&half.record, &half_topic, &properties),
+            copy_of(&half.record, &half_topic, &half_properties),
             BrokerProducedMessage {
-                properties: &String::from_utf8_lossy(&op),
-                ..of_broker(broker, &op_topic, &[0])
+                properties: &String::from_utf8_lossy(&op_message_properties),
+                ..of_broker(broker, &op_topic, &op_body)
             },
         ];
         append_inner(broker, &messages)?;
+
+        // Write the appended messages to the log.
         broker.store.drive();
         Ok(())
     }

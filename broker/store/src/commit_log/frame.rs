@@ -207,15 +207,16 @@ enum FrameLocation {
     At(u64),
 }
 
-/// Prepares the log before recovery, and returns the opened file `last_compacted`.
+/// Prepares the log for recovery, and returns the opened compaction point file. That file records
+/// the last deleted entry, and the position at which the retained entries start.
 ///
-/// Entries are marked as deleted in that file before their log files are removed, so a crash can
-/// leave log files with such entries. This function removes them. An empty log gets its start
-/// position from `last_compacted`.
+/// The compaction point is saved before the segments of the deleted entries are removed, so a crash
+/// can leave such segments behind. This function removes them. If the log is empty, its start
+/// position is set from the compaction point.
 pub(crate) fn prepare(log: &CommitLogSegments) -> Result<RaftCompactionPointFile, StoreError> {
-    let file = RaftCompactionPointFile::open(log.dir())?;
-    let last_compacted = file.last_compacted;
-    let first_retained_position = file.first_retained_phy_offset;
+    let compaction_point_file = RaftCompactionPointFile::open(log.dir())?;
+    let last_compacted = compaction_point_file.last_compacted;
+    let first_retained_position = compaction_point_file.first_retained_phy_offset;
 
     let bases: Vec<u64> = log.all().iter().map(|s| s.base_offset).collect();
     let mut first_frames = Vec::new();
@@ -224,30 +225,32 @@ pub(crate) fn prepare(log: &CommitLogSegments) -> Result<RaftCompactionPointFile
     }
 
     let Some(first_frame) = first_frames.first() else {
-        // The log has no entries. If some were deleted, it continues after them.
+        // The log has no entries. If entries were deleted earlier, the log must continue at the
+        // position after them.
         if first_retained_position > 0 {
             log.clear(first_retained_position)?;
         }
-        return Ok(file);
+        return Ok(compaction_point_file);
     };
 
     if first_frame.index > last_compacted.index {
         // The normal case: no deleted entry is left in the log.
-        return Ok(file);
+        return Ok(compaction_point_file);
     }
 
-    // Retention deletes whole files, so it leaves a file that starts with the first retained entry.
-    // Without such a file, the process stopped while it was replacing the whole log by a later part
-    // of the leader's log, and all files are obsolete.
-    let has_retained_file = first_frames
+    // The log still has deleted entries, so the process stopped during a deletion. If retention was
+    // deleting, some segment starts with the first retained entry, because retention deletes whole
+    // segments. If there is no such segment, the whole log was being replaced by a later part of
+    // the leader's log, and all segments are obsolete.
+    let has_retained_segment = first_frames
         .iter()
         .any(|f| f.index == last_compacted.index + 1);
-    if !has_retained_file {
+    if !has_retained_segment {
         log.clear(first_retained_position)?;
-        return Ok(file);
+        return Ok(compaction_point_file);
     }
 
-    // Retention marked the entries of these files as deleted, but did not get to remove the files.
+    // Finish the work of retention: remove the segments that hold the deleted entries.
     for stale_frame in first_frames
         .iter()
         .take_while(|f| f.index <= last_compacted.index)
@@ -255,7 +258,7 @@ pub(crate) fn prepare(log: &CommitLogSegments) -> Result<RaftCompactionPointFile
         log.remove_first()?;
         remove(&log.dir().join(sidecar_name(stale_frame.phy_offset)))?;
     }
-    Ok(file)
+    Ok(compaction_point_file)
 }
 
 /// Returns the end of the last entry, for a log that was scanned up to `end`. Padding after the
@@ -277,14 +280,15 @@ pub(crate) fn unpadded_end(log: &CommitLogSegments, end: u64) -> Result<u64, Sto
 }
 
 impl RaftFramePositionIndex {
-    /// Opens the index of a log that ends at `end`, which must be the end of a frame or of the
-    /// padding after it. Fails if the log does not start directly after the last deleted entry.
+    /// Opens the frame index of `log`. The log ends at the position `end`, which must be the end of
+    /// a frame or of the padding after a frame. Fails unless the log's first entry directly follows
+    /// the last compacted entry, which `compaction_point_file` records.
     pub(crate) fn open(
         log: Arc<CommitLogSegments>,
-        file: RaftCompactionPointFile,
+        compaction_point_file: RaftCompactionPointFile,
         end: u64,
     ) -> Result<Self, StoreError> {
-        let last_compacted = file.last_compacted;
+        let last_compacted = compaction_point_file.last_compacted;
         let mut inner = FrameIndexState {
             last_compacted,
             first_entry_phy_offset: log.min_offset(),
@@ -292,12 +296,12 @@ impl RaftFramePositionIndex {
             segments: list_segment_tables(&log, end)?,
             recent_headers: VecDeque::new(),
         };
-        if let Some(first) = inner.segments.front()
-            && first.first_entry.index != last_compacted.index + 1
+        if let Some(first_segment) = inner.segments.front()
+            && first_segment.first_entry.index != last_compacted.index + 1
         {
             return Err(StoreError::Damaged(format!(
                 "the log starts with entry {}, but entries were deleted only up to {}",
-                first.first_entry.index, last_compacted.index
+                first_segment.first_entry.index, last_compacted.index
             )));
         }
 
@@ -325,7 +329,7 @@ impl RaftFramePositionIndex {
 
         Ok(Self {
             commit_log: log,
-            compaction_point_file: Mutex::new(file),
+            compaction_point_file: Mutex::new(compaction_point_file),
             inner: Mutex::new(inner),
         })
     }
@@ -343,12 +347,12 @@ impl RaftFramePositionIndex {
         (inner.last_compacted, inner.first_entry_phy_offset)
     }
 
-    /// Adds a frame that was just appended to the table of its segment and to the recent headers.
-    /// Called under the append lock.
+    /// Indexes a frame that was just appended to the log: adds its offset to the table of its
+    /// segment, and its header to `recent_headers`. The caller must hold the append lock.
     pub(crate) fn push(&self, frame: RaftFrameHeader) {
         let mut inner = self.inner.lock();
         debug_assert_eq!(frame.index, inner.last_entry.index + 1);
-        let id = frame.entry_id();
+        let entry_id = frame.entry_id();
 
         // The first frame of a segment starts a new table.
         let base_offset = frame.phy_offset - frame.phy_offset % self.commit_log.segment_size();
@@ -359,7 +363,7 @@ impl RaftFramePositionIndex {
         {
             inner.segments.push_back(SegmentFrameTable {
                 base_offset,
-                first_entry: id,
+                first_entry: entry_id,
                 relative_frame_offsets: Some(Vec::new()),
                 saved_frame_count: 0,
                 frame_count: 0,
@@ -373,20 +377,21 @@ impl RaftFramePositionIndex {
                 .push((frame.phy_offset - base_offset) as u32);
         }
 
-        inner.last_entry = id;
+        inner.last_entry = entry_id;
         if inner.recent_headers.len() == RECENT_FRAMES {
             inner.recent_headers.pop_front();
         }
         inner.recent_headers.push_back(frame);
     }
 
-    /// Removes all frames at or after `position`. `read` returns the header at a position.
+    /// Removes from the index all frames at or after the log position `position`. `read_header`
+    /// returns the frame header at a log position.
     pub(crate) fn truncate_to(
         &self,
         position: u64,
-        read: impl Fn(u64) -> Result<Option<RaftFrameHeader>, StoreError>,
+        read_header: impl Fn(u64) -> Result<Option<RaftFrameHeader>, StoreError>,
     ) -> Result<(), StoreError> {
-        let _files = self.compaction_point_file.lock();
+        let _file_guard = self.compaction_point_file.lock();
         let mut inner = self.inner.lock();
 
         while inner
@@ -407,17 +412,18 @@ impl RaftFramePositionIndex {
         }
 
         // The segment that is now the last one may have frames past `position`.
-        if let Some(last) = inner.segments.len().checked_sub(1) {
-            self.ensure_loaded(&mut inner, last, Some(position))?;
-            let segment = &mut inner.segments[last];
+        if let Some(last_segment_index) = inner.segments.len().checked_sub(1) {
+            self.ensure_loaded(&mut inner, last_segment_index, Some(position))?;
+            let segment = &mut inner.segments[last_segment_index];
             let base = segment.base_offset;
             if let Some(offsets) = &mut segment.relative_frame_offsets {
                 let kept_count = offsets.partition_point(|o| base + u64::from(*o) < position);
                 offsets.truncate(kept_count);
                 segment.frame_count = kept_count;
 
-                // A sidecar file is only appended to. If it lists removed frames, delete it, so
-                // that the next save writes it from the start.
+                // The sidecar file caches the segment's frame offsets, and is only ever appended
+                // to. If the file lists removed frames, delete the file, so that the next save
+                // writes it from the start.
                 if segment.saved_frame_count > kept_count {
                     segment.saved_frame_count = 0;
                     remove(&self.sidecar(base))?;
@@ -437,7 +443,7 @@ impl RaftFramePositionIndex {
                     .map_or(segment.base_offset, |o| segment.base_offset + u64::from(*o));
                 let frame = match inner.recent_headers.back() {
                     Some(recent) if recent.phy_offset == last_position => *recent,
-                    _ => read(last_position)?.ok_or_else(|| {
+                    _ => read_header(last_position)?.ok_or_else(|| {
                         StoreError::Damaged(format!(
                             "no entry starts at {last_position} of the log"
                         ))
@@ -466,20 +472,21 @@ impl RaftFramePositionIndex {
         Ok(())
     }
 
-    /// Returns the position of an entry, or its header if it is one of the newest. Returns `None`
-    /// if the entry is not in the log.
+    /// Locates the entry with the Raft index `index`. For a recent entry, returns its cached frame
+    /// header. For an older entry, returns the position of its frame in the log. Returns `None` if
+    /// the entry is not in the log.
     fn locate(&self, index: u64) -> Result<Option<FrameLocation>, StoreError> {
         let mut inner = self.inner.lock();
         if index <= inner.last_compacted.index || index > inner.last_entry.index {
             return Ok(None);
         }
 
-        if let Some(first) = inner.recent_headers.front()
-            && index >= first.index
+        if let Some(oldest_cached) = inner.recent_headers.front()
+            && index >= oldest_cached.index
         {
             return Ok(inner
                 .recent_headers
-                .get((index - first.index) as usize)
+                .get((index - oldest_cached.index) as usize)
                 .copied()
                 .map(FrameLocation::Cached));
         }
@@ -494,12 +501,12 @@ impl RaftFramePositionIndex {
         self.ensure_loaded(&mut inner, segment_index, None)?;
 
         let segment = &inner.segments[segment_index];
-        let nth = (index - segment.first_entry.index) as usize;
+        let index_in_segment = (index - segment.first_entry.index) as usize;
         Ok(segment
             .relative_frame_offsets
             .as_ref()
-            .and_then(|o| o.get(nth))
-            .map(|o| FrameLocation::At(segment.base_offset + u64::from(*o))))
+            .and_then(|offsets| offsets.get(index_in_segment))
+            .map(|offset| FrameLocation::At(segment.base_offset + u64::from(*offset))))
     }
 
     /// Returns the header of an entry, or `None` if the entry is not in the log. `read` returns the
@@ -529,13 +536,15 @@ impl RaftFramePositionIndex {
         )))
     }
 
-    /// Returns the term of an entry, or `None` if the entry is neither in the log nor the last
-    /// compacted one. `read` returns the header at a position; it is only needed if the term
+    /// Returns the term of the entry with the Raft index `index`. Returns `None` if that entry is
+    /// neither in the log nor the last compacted entry.
+    ///
+    /// `read_header` returns the frame header at a log position. It is needed only if the term
     /// changes within the entry's segment.
     pub(crate) fn term(
         &self,
         index: u64,
-        read: impl Fn(u64) -> Result<Option<RaftFrameHeader>, StoreError>,
+        read_header: impl Fn(u64) -> Result<Option<RaftFrameHeader>, StoreError>,
     ) -> Result<Option<u64>, StoreError> {
         {
             let inner = self.inner.lock();
@@ -546,9 +555,10 @@ impl RaftFramePositionIndex {
                 return Ok(Some(inner.last_entry.term));
             }
 
-            // Terms never decrease. So if the entry's segment starts with the same term as the next
-            // segment (or as the log's last entry, if no segment follows), all entries in between
-            // have that term.
+            // Try to infer the term without reading the log. The entry lies between the first entry
+            // of its segment and an upper bound: the first entry of the next segment, or else the
+            // log's last entry. Terms never decrease, so if both ends have the same term, the entry
+            // has that term too.
             let next_segment_index = inner
                 .segments
                 .partition_point(|s| s.first_entry.index <= index);
@@ -566,32 +576,34 @@ impl RaftFramePositionIndex {
             }
         }
 
-        Ok(self.frame(index, read)?.map(|f| f.term))
+        Ok(self.frame(index, read_header)?.map(|f| f.term))
     }
 
-    /// Records in the file `compacted` that the oldest segment is about to be deleted, and removes
-    /// its entries from the index. `read` returns the header at a position.
+    /// Prepares the deletion of the oldest segment: saves the new compaction point, and removes the
+    /// segment's entries from the index. `read_header` returns the frame header at a log position.
     ///
-    /// Returns false if the segment must stay: no other segment follows, it is not the oldest file
-    /// of the log, or the log was truncated or replaced during the call.
+    /// Returns false if the segment must not be deleted. That happens in three cases:
+    /// - No other segment follows it.
+    /// - The first segment of the index is not the oldest file of the log.
+    /// - The log was truncated or replaced during the call.
     pub(crate) fn compact(
         &self,
-        read: impl Fn(u64) -> Result<Option<RaftFrameHeader>, StoreError>,
+        read_header: impl Fn(u64) -> Result<Option<RaftFrameHeader>, StoreError>,
     ) -> Result<bool, StoreError> {
-        // Returns the first entry and the start position of the second segment, provided that the
-        // first segment of the index is the oldest file of the log.
-        let second_segment = || {
+        // This closure returns the first entry and the start position of the second segment, where
+        // the log will start after the deletion. It returns `None` in the first two cases above.
+        let second_segment_start = || {
             let inner = self.inner.lock();
             let first = inner.segments.front()?;
-            let next = inner.segments.get(1)?;
+            let second = inner.segments.get(1)?;
             (first.base_offset == self.commit_log.min_offset())
-                .then_some((next.first_entry, next.base_offset))
+                .then_some((second.first_entry, second.base_offset))
         };
 
-        let Some((first_retained, first_retained_position)) = second_segment() else {
+        let Some((first_retained, first_retained_position)) = second_segment_start() else {
             return Ok(false);
         };
-        let Some(term) = self.term(first_retained.index - 1, read)? else {
+        let Some(term) = self.term(first_retained.index - 1, read_header)? else {
             return Ok(false);
         };
         let last_compacted_entry = RaftEntryId {
@@ -599,12 +611,12 @@ impl RaftFramePositionIndex {
             term,
         };
 
-        let mut files = self.compaction_point_file.lock();
-        if second_segment() != Some((first_retained, first_retained_position)) {
+        let mut compaction_point_file = self.compaction_point_file.lock();
+        if second_segment_start() != Some((first_retained, first_retained_position)) {
             // The log was truncated or replaced in the meantime.
             return Ok(false);
         }
-        files.save(last_compacted_entry, first_retained_position)?;
+        compaction_point_file.save(last_compacted_entry, first_retained_position)?;
 
         let mut inner = self.inner.lock();
         inner.last_compacted = last_compacted_entry;
@@ -622,13 +634,16 @@ impl RaftFramePositionIndex {
         Ok(true)
     }
 
-    /// Appends the new frame offsets of the tables to their sidecar files, as four bytes each, and
-    /// then drops old tables from memory. The files are not synced, because they can be rebuilt
-    /// from the log.
+    /// Saves the frame offsets that were added to the segments' tables since the last save. Each
+    /// offset is appended to the sidecar file of its segment as four bytes. Afterwards, old tables
+    /// are dropped from memory.
+    ///
+    /// The sidecar files are not synced, because they can be rebuilt from the log.
     pub(crate) fn save(&self) -> Result<(), StoreError> {
-        let _files = self.compaction_point_file.lock();
+        let _file_guard = self.compaction_point_file.lock();
 
-        // Copy the unsaved offsets under the lock of the tables, and write them without it.
+        // Copy the unsaved offsets while `inner` is locked. The files are written afterwards,
+        // without that lock.
         let mut pending_writes = Vec::new();
         {
             let inner = self.inner.lock();
@@ -743,8 +758,11 @@ impl RaftFramePositionIndex {
     }
 }
 
-/// Returns a table that is not loaded yet for each segment that starts before `end`. Fails unless
-/// the segments start with entries whose indices increase.
+/// Returns a frame table for each segment that starts before the log position `end`. The tables'
+/// frame offsets are not loaded yet.
+///
+/// Fails unless each segment starts with a Raft entry, and the indices of these entries increase
+/// from segment to segment.
 fn list_segment_tables(
     log: &CommitLogSegments,
     end: u64,
@@ -773,6 +791,8 @@ fn list_segment_tables(
         });
     }
 
+    // Check the order, and derive each segment's frame count from the first index of the next
+    // segment. The last segment has no successor, so its count stays 0.
     for i in 1..tables.len() {
         let previous_index = tables[i - 1].first_entry.index;
         let index = tables[i].first_entry.index;
@@ -810,9 +830,12 @@ pub(crate) fn frame_at(
     Ok(RaftFrameHeader::parse(&header[..n]).filter(|f| f.phy_offset == position))
 }
 
-/// Loads the table of the segment that starts at `base` with the entry `first_index`. Frames past
-/// `end` are left out. The offsets come from the sidecar file as far as that is valid, and from the
-/// log for the rest.
+/// Loads the table of frame offsets for the segment that starts at the log position `base`.
+/// `first_index` is the Raft index of the segment's first entry. Frames past the log position `end`
+/// are left out.
+///
+/// The offsets are cached in a sidecar file next to the segment. The offsets that this file lacks
+/// are found by reading the log.
 ///
 /// Returns the offsets of the frames relative to `base`, and how many of them came from the sidecar
 /// file.
@@ -824,13 +847,15 @@ fn load_table(
 ) -> Result<(Vec<u32>, usize), StoreError> {
     let limit = end.unwrap_or(u64::MAX).min(base + log.segment_size());
     let mut offsets = read_sidecar(log, base);
-    offsets.truncate(offsets.partition_point(|o| base + u64::from(*o) < limit));
+    offsets.truncate(offsets.partition_point(|offset| base + u64::from(*offset) < limit));
 
-    // Trust the saved offsets only if the last one leads to the expected entry.
+    // Trust the offsets from the sidecar file only if the last offset points to a frame with the
+    // expected Raft index.
     let mut position = base;
     if let Some(last) = offsets.last() {
-        let frame = frame_at(log, base + u64::from(*last))?
-            .filter(|f| f.index == first_index + offsets.len() as u64 - 1 && f.end() <= limit);
+        let frame = frame_at(log, base + u64::from(*last))?.filter(|frame| {
+            frame.index == first_index + offsets.len() as u64 - 1 && frame.end() <= limit
+        });
         match frame {
             Some(frame) => position = frame.end(),
             None => offsets.clear(),
@@ -840,35 +865,35 @@ fn load_table(
 
     // Find the remaining frames by following their headers through the log.
     let mut buffer = Vec::new();
-    let mut buffered = 0..0u64;
+    let mut buffered_range = 0..0u64;
     while position + FRAME_HEADER as u64 <= limit {
         let header_end = position + FRAME_HEADER as u64;
-        if position < buffered.start || header_end > buffered.end {
+        if position < buffered_range.start || header_end > buffered_range.end {
             buffer.resize(WALK_BUFFER, 0);
-            let n = log
+            let read_len = log
                 .read(position, &mut buffer)
                 .map_err(|e| StoreError::io("read", log.dir(), e))?;
-            buffered = position..position + n as u64;
+            buffered_range = position..position + read_len as u64;
         }
-        if header_end > buffered.end {
+        if header_end > buffered_range.end {
             break;
         }
 
         // The table ends at the first header that is damaged or does not belong to the next entry.
-        let start = (position - buffered.start) as usize;
+        let header_start = (position - buffered_range.start) as usize;
         let expected_index = first_index + offsets.len() as u64;
-        match buffer
-            .get(start..start + FRAME_HEADER)
+        let is_next_frame = |frame: &RaftFrameHeader| {
+            frame.phy_offset == position && frame.index == expected_index && frame.end() <= limit
+        };
+        let next_frame = buffer
+            .get(header_start..header_start + FRAME_HEADER)
             .and_then(RaftFrameHeader::parse)
-        {
-            Some(f)
-                if f.phy_offset == position && f.index == expected_index && f.end() <= limit =>
-            {
-                offsets.push((position - base) as u32);
-                position = f.end();
-            }
-            _ => break,
-        }
+            .filter(is_next_frame);
+        let Some(frame) = next_frame else {
+            break;
+        };
+        offsets.push((position - base) as u32);
+        position = frame.end();
     }
 
     Ok((offsets, saved_count))

@@ -120,23 +120,28 @@ struct CommitLogRecordLayout {
 }
 
 impl CommitLogRecordLayout {
-    /// Computes the layout of the record in `bytes`, which must start like a record. Returns `None`
-    /// if the lengths in the record do not add up to the length of `bytes`.
+    /// Computes the layout of the record in `bytes`, which must begin with a record header. Returns
+    /// `None` if the lengths in the record do not add up to the length of `bytes`.
     #[inline]
     fn of(bytes: &[u8]) -> Option<Self> {
+        const MAGIC_AT: usize = 4;
+
         let sys_flag = i32_at(bytes, SYS_FLAG_AT)?;
         let store_timestamp_pos = store_time_at(sys_flag);
+
+        // A host is an IPv6 address (16 bytes) or an IPv4 address (4), followed by a port (4).
         let store_host_len = if sys_flag & STORE_HOST_V6 != 0 { 20 } else { 8 };
 
         // The store timestamp (8 bytes) is followed by the store host, `reconsumeTimes` (4) and
         // `preparedTransactionOffset` (8). Then come body, topic and properties, each preceded by
         // its length.
-        let body_len_at = store_timestamp_pos + 8 + store_host_len + 12;
+        let body_len_at = store_timestamp_pos + 8 + store_host_len + 4 + 8;
         let body_len = usize::try_from(i32_at(bytes, body_len_at)?).ok()?;
         let body_at = body_len_at + 4;
         let topic_len_at = body_at.checked_add(body_len)?;
 
-        let (topic_at, topic_len) = if i32_at(bytes, 4)? == MAGIC_V2 {
+        // The topic's length takes two bytes in format V2, and one byte in format V1.
+        let (topic_at, topic_len) = if i32_at(bytes, MAGIC_AT)? == MAGIC_V2 {
             let len = bytes.get(topic_len_at..topic_len_at + 2)?;
             (
                 topic_len_at + 2,
@@ -146,6 +151,7 @@ impl CommitLogRecordLayout {
             (topic_len_at + 1, usize::from(*bytes.get(topic_len_at)?))
         };
 
+        // The length of the properties always takes two bytes.
         let properties_pos = topic_at + topic_len + 2;
         let len = bytes.get(properties_pos - 2..properties_pos)?;
         let properties_len = usize::from(u16::from_be_bytes([len[0], len[1]]));

@@ -105,8 +105,9 @@ impl CommitLogTailCache {
         }
     }
 
-    /// Removes everything from `position` on, and returns the writer that continues the log there.
-    /// Chunks that readers hold do not change.
+    /// Removes the cached bytes from the log position `position` on, and returns a writer that
+    /// appends at that position. Readers may still hold chunks of the cache, and those chunks do
+    /// not change.
     pub(crate) fn truncate(&self, position: u64) -> TailCacheWriter {
         let mut chunks = self.chunks.write();
         while chunks
@@ -116,7 +117,7 @@ impl CommitLogTailCache {
             chunks.pop_back();
         }
 
-        // If no byte before `position` remains in the ring, start with an empty ring.
+        // If the cache has no byte before `position`, start again with an empty cache.
         let last_chunk = chunks
             .pop_back()
             .filter(|chunk| chunk.first_valid_offset < position);
@@ -125,9 +126,12 @@ impl CommitLogTailCache {
             return self.reset(position);
         };
 
-        // Published bytes must not change, so a chunk is shortened by copying it.
+        // Readers may be using the last chunk, so it must not be shortened in place. Replace it
+        // with a shorter copy.
         let chunk = if position < last.end() {
-            let shorter = TailCacheChunk::new(last.base_offset, last.first_valid_offset, None);
+            let reused_buffer = None;
+            let shorter =
+                TailCacheChunk::new(last.base_offset, last.first_valid_offset, reused_buffer);
             shorter.push(last.slice(last.first_valid_offset, position));
             Arc::new(shorter)
         } else {

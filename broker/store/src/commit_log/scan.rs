@@ -10,12 +10,15 @@ use crate::error::StoreError;
 const SCAN_BUFFER: usize = 4 << 20;
 
 /// Calls `visit` with the position, the fields and the bytes of each valid record that starts in
-/// `from..to`. Returns the position at which the scan stopped: the end of the valid data, or the
-/// first record border at or past `to`. Missing files are skipped, and so are damaged parts if the
-/// log is known to continue after them.
+/// `from..to`. Missing files are skipped. A damaged part is skipped if the log is known to continue
+/// after it.
 ///
-/// In a Raft log, only records in complete frames are visited, and the frames must have consecutive
-/// indices. `from` may be inside a frame that is known to be complete.
+/// Returns the position at which the scan stopped: the end of the valid data, or the first record
+/// boundary at or past `to`.
+///
+/// A Raft log wraps its records in *frames*, one for each Raft entry. Only records in complete
+/// frames are visited, and the frames must have consecutive indices. `from` may be inside a frame
+/// if the caller knows that this frame is complete.
 pub(crate) fn scan(
     log: &CommitLogSegments,
     from: u64,
@@ -23,7 +26,7 @@ pub(crate) fn scan(
     mut visit: impl FnMut(u64, &StoredRecord<'_>, &[u8]) -> Result<(), StoreError>,
 ) -> Result<u64, StoreError> {
     let mut position = from;
-    let mut window = CommitLogScanBuffer {
+    let mut scan_buffer = CommitLogScanBuffer {
         log,
         bytes: Vec::new(),
         base_offset: from,
@@ -40,13 +43,15 @@ pub(crate) fn scan(
             position = segment.end();
             continue;
         }
-        let remaining = (segment.end() - position) as usize;
-        let Some(head) = window.get(position, 8)? else {
+        let bytes_left_in_segment = (segment.end() - position) as usize;
+        // The head of a record is its size and its magic.
+        const HEAD_LEN: usize = 8;
+        let Some(head) = scan_buffer.get(position, HEAD_LEN)? else {
             break;
         };
 
         if begins_frame(head) {
-            let Some(frame) = window.frame(position, remaining)? else {
+            let Some(frame) = scan_buffer.frame(position, bytes_left_in_segment)? else {
                 break;
             };
             let is_out_of_sequence = previous_frame.is_some_and(|previous| {
@@ -59,7 +64,7 @@ pub(crate) fn scan(
             previous_frame = Some(frame);
             frame_range = position..frame.end();
 
-            // Step into a frame of records, and over a frame of any other kind.
+            // Continue inside the frame if it contains records, and otherwise after the frame.
             position = if frame.kind == RaftFrameHeader::RECORDS {
                 position + FRAME_HEADER as u64
             } else {
@@ -71,10 +76,10 @@ pub(crate) fn scan(
         // The length of the record or padding at `position`, or `None` if the data there is
         // invalid.
         let valid_len = match record::peek(head) {
-            PeekResult::Blank { size } if size == remaining => Some(size),
-            PeekResult::Record { size } if size <= remaining => {
+            PeekResult::Blank { size } if size == bytes_left_in_segment => Some(size),
+            PeekResult::Record { size } if size <= bytes_left_in_segment => {
                 let is_in_frame = position < frame_range.end;
-                match window.record(position, size, is_in_frame)? {
+                match scan_buffer.record(position, size, is_in_frame)? {
                     Some((record, bytes)) => {
                         visit(position, &record, bytes)?;
                         Some(size)
@@ -94,8 +99,8 @@ pub(crate) fn scan(
         }
     }
 
-    // If the scan stopped early in the middle of a frame, the valid data ends before that frame,
-    // because a frame is valid only as a whole.
+    // A frame is valid only as a whole. So if the scan stopped before `to` in the middle of a
+    // frame, the valid data ends at the start of that frame.
     let is_inside_frame =
         frame_range.start < position && position < frame_range.end && position < to;
     Ok(if is_inside_frame {
@@ -118,8 +123,9 @@ fn is_followed_by_nothing(log: &CommitLogSegments, position: u64) -> Result<bool
 }
 
 /// Returns the position of the next valid record or padding after the invalid data at `position`.
-/// Searches only as far as the log is known to reach, and returns `None` if there is none; the
-/// invalid data is then the end of the log.
+///
+/// The search stops at `known_min_end`, up to which the log is known to have been written. Returns
+/// `None` if it finds nothing valid. The log then ends at `position`.
 fn next_after_corruption(
     log: &CommitLogSegments,
     position: u64,
@@ -134,13 +140,13 @@ fn next_after_corruption(
     while from < known_end
         && let Some(segment) = log.at(from)
     {
-        let n = log
+        let read_len = log
             .read(from, &mut buffer)
             .map_err(|e| StoreError::io("read", &segment.path, e))?;
 
-        // A record can start at any byte. Look for a plausible size and magic first, and only then
-        // verify the whole record.
-        let heads = buffer[..n].windows(END_FILE_MIN_BLANK as usize);
+        // A record can start at any byte. Its *head* (size and magic) is `END_FILE_MIN_BLANK` bytes
+        // long. Look for a plausible head first, and only then verify the whole record.
+        let heads = buffer[..read_len].windows(END_FILE_MIN_BLANK as usize);
         for (i, head) in heads.enumerate() {
             let candidate = from + i as u64;
             if record::peek(head) != PeekResult::Invalid && is_valid_scan_start(log, candidate)? {
@@ -149,9 +155,9 @@ fn next_after_corruption(
             }
         }
 
-        // Continue in the next segment, or with the rest of this one. In the latter case the reads
-        // overlap, because a record's size and magic may straddle the end of the buffer.
-        from = match from + n as u64 {
+        // Continue with the next segment if this segment has ended. Within a segment, successive
+        // reads overlap, because a head may straddle the end of the buffer.
+        from = match from + read_len as u64 {
             end if end >= segment.end() => segment.end(),
             end => end - (END_FILE_MIN_BLANK - 1),
         };
@@ -230,8 +236,9 @@ impl CommitLogScanBuffer<'_> {
     }
 }
 
-/// Whether a scan can start at `position`. A complete record or frame must start there, or directly
-/// after the padding that starts there.
+/// Whether a scan can start at `position`. That is the case if a complete record or Raft frame
+/// starts there. If the padding at the end of a segment starts there, the start of the next segment
+/// is checked instead.
 pub(crate) fn is_valid_scan_start(
     log: &CommitLogSegments,
     position: u64,
@@ -240,31 +247,36 @@ pub(crate) fn is_valid_scan_start(
     let Some(segment) = log.at(position) else {
         return Ok(false);
     };
-    let remaining = segment.end() - position;
+    let bytes_left_in_segment = segment.end() - position;
 
-    let mut buffer = vec![0; 8];
-    let n = log.read(position, &mut buffer).map_err(read_error)?;
+    // The head of a record is its size and its magic.
+    const HEAD_LEN: usize = 8;
+    let mut buffer = vec![0; HEAD_LEN];
+    let read_len = log.read(position, &mut buffer).map_err(read_error)?;
 
     // Read a frame or a record completely, to verify its checksum.
-    if begins_frame(&buffer[..n]) {
-        let Some(frame) = frame_at(log, position)?.filter(|f| u64::from(f.frame_len) <= remaining)
+    if begins_frame(&buffer[..read_len]) {
+        let Some(frame) =
+            frame_at(log, position)?.filter(|f| u64::from(f.frame_len) <= bytes_left_in_segment)
         else {
             return Ok(false);
         };
         buffer.resize(frame.frame_len as usize, 0);
-        let n = log.read(position, &mut buffer).map_err(read_error)?;
-        return Ok(frame.verify(&buffer[..n]));
+        let read_len = log.read(position, &mut buffer).map_err(read_error)?;
+        return Ok(frame.verify(&buffer[..read_len]));
     }
 
-    match record::peek(&buffer[..n]) {
-        PeekResult::Blank { size } if size as u64 == remaining => {
+    match record::peek(&buffer[..read_len]) {
+        PeekResult::Blank { size } if size as u64 == bytes_left_in_segment => {
             is_valid_scan_start(log, segment.end())
         }
-        PeekResult::Record { size } if size as u64 <= remaining => {
+        PeekResult::Record { size } if size as u64 <= bytes_left_in_segment => {
             buffer.resize(size, 0);
-            let n = log.read(position, &mut buffer).map_err(read_error)?;
-            Ok(n == size
-                && StoredRecord::parse(&buffer, true).is_some_and(|r| r.phy_offset == position))
+            let read_len = log.read(position, &mut buffer).map_err(read_error)?;
+            let check_crc = true;
+            Ok(read_len == size
+                && StoredRecord::parse(&buffer, check_crc)
+                    .is_some_and(|record| record.phy_offset == position))
         }
         _ => Ok(false),
     }

@@ -116,9 +116,11 @@ pub(crate) struct CommitLogSegments {
 }
 
 impl CommitLogSegments {
-    /// Opens the files of the log in `dir`. Existing files determine the file size, even if
-    /// `configured_size` differs. A last file that is too short gets its full length, and missing
-    /// files in the middle get placeholders.
+    /// Opens the files of the log in `dir`.
+    ///
+    /// If files exist, their size is kept, even if `configured_size` differs. If the last file is
+    /// too short, it is extended to that size. Each file that is missing in the middle of the log
+    /// is replaced by a placeholder.
     pub(crate) fn open(
         dir: PathBuf,
         configured_size: u64,
@@ -128,8 +130,8 @@ impl CommitLogSegments {
         let mut files = list_files(&dir)?;
 
         let size = match files[..] {
-            // A single file with an unusual length was truncated or never got its full length, so
-            // use the configured size.
+            // The log has only one file, which is short and not a whole number of KiB. Such a file
+            // was truncated or never got its full length, so use the configured size.
             [(_, length)] if length < configured_size && !length.is_multiple_of(1024) => {
                 configured_size
             }
@@ -143,10 +145,10 @@ impl CommitLogSegments {
             );
         }
 
-        files.retain(|(base, _)| {
-            let is_aligned = base % size == 0;
+        files.retain(|(base_offset, _)| {
+            let is_aligned = base_offset % size == 0;
             if !is_aligned {
-                let path = dir.join(file_name(*base));
+                let path = dir.join(file_name(*base_offset));
                 tracing::warn!(path = %path.display(), size, "ignoring a file that does not belong to the commit log: its name is not a multiple of the file size");
             }
             is_aligned
@@ -250,8 +252,8 @@ impl CommitLogSegments {
         .cloned()
     }
 
-    /// Returns the segment that contains `position`. If it does not exist yet, it is created as a
-    /// sparse file of full length.
+    /// Returns the segment that contains `position`. If that segment does not exist yet, it is
+    /// created as a sparse file of full length.
     pub(crate) fn ensure(&self, position: u64) -> Result<Arc<CommitLogSegment>, StoreError> {
         if let Some(segment) = self.at(position) {
             return Ok(segment);
@@ -264,24 +266,24 @@ impl CommitLogSegments {
         }
 
         let target_base = position - position % self.segment_size;
-        // Create all files up to the requested one, so that there is no gap. An empty log may start
-        // anywhere.
-        let mut base = self
+        // Create every segment from the end of the log up to `target_base`, so that there is no
+        // gap. An empty log starts directly at `target_base`.
+        let mut next_base = self
             .segments
             .read()
             .last()
             .map_or(target_base, |last| last.end());
         loop {
-            let segment = Arc::new(self.create(base)?);
+            let segment = Arc::new(self.create(next_base)?);
             let mut segments = self.segments.write();
             if segments.is_empty() {
-                self.min_offset.store(base, Ordering::Release);
+                self.min_offset.store(next_base, Ordering::Release);
             }
             segments.push(segment.clone());
-            if base >= target_base {
+            if next_base >= target_base {
                 return Ok(segment);
             }
-            base += self.segment_size;
+            next_base += self.segment_size;
         }
     }
 
@@ -489,8 +491,8 @@ fn list_files(dir: &Path) -> Result<Vec<(u64, u64)>, StoreError> {
     Ok(files)
 }
 
-/// Opens the files with these start positions and lengths as segments of `size` bytes, and fills
-/// the gaps between them with placeholders.
+/// Opens the log's files as segments of `size` bytes, and fills the gaps between them with
+/// placeholders. `files` has the base offset and the length of each file.
 fn open_segments(
     dir: &Path,
     files: &[(u64, u64)],
@@ -504,19 +506,20 @@ fn open_segments(
             continue;
         }
 
-        // Fill the gap since the previous file with placeholders, unless it is implausibly large.
-        if let Some(last) = segments.last()
-            && (base_offset - last.end()) / size > MAX_MISSING
+        // Fill the gap after the previous file with placeholders. An implausibly large gap is an
+        // error.
+        if let Some(previous) = segments.last()
+            && (base_offset - previous.end()) / size > MAX_MISSING
         {
             return Err(StoreError::Damaged(format!(
                 "more than {MAX_MISSING} files are missing between the commit log files {} and {}: move away the one that does not belong to this store",
-                last.path.display(),
+                previous.path.display(),
                 file_name(base_offset)
             )));
         }
         while let Some(gap_start) = segments
             .last()
-            .map(|last| last.end())
+            .map(|previous| previous.end())
             .filter(|end| *end < base_offset)
         {
             segments.push(Arc::new(placeholder_segment(dir, gap_start, size)?));
@@ -531,8 +534,8 @@ fn open_segments(
         if length > size {
             tracing::warn!(path = %path.display(), length, size, "a commit log file is longer than the others, ignoring the rest of it");
         }
-        // A crash can leave the last file short, so extend it. A short file in the middle has lost
-        // data, and is left for `check_complete` to report.
+        // A crash can leave the last file short, so extend that file. A short file in the middle
+        // has lost data. It stays short here, so that `check_complete` can report the loss.
         if length < size && is_last {
             file.set_len(size)
                 .map_err(|e| StoreError::io("extend", &path, e))?;
@@ -550,7 +553,8 @@ fn open_segments(
     Ok(segments)
 }
 
-/// Creates a placeholder for a missing file: one blank record that fills it.
+/// Creates a segment that stands in for a missing file of the log. The segment holds a single blank
+/// record of `size` bytes.
 fn placeholder_segment(
     dir: &Path,
     base_offset: u64,
@@ -558,7 +562,8 @@ fn placeholder_segment(
 ) -> Result<CommitLogSegment, StoreError> {
     let path = dir.join(file_name(base_offset));
 
-    // Unlink the file at once, so that it cannot be mistaken for the missing one.
+    // The segment is backed by a temporary file. Unlink that file at once, so that it cannot be
+    // mistaken later for the missing file of the log.
     let temporary_path = dir.join("missing");
     let file = OpenOptions::new()
         .read(true)

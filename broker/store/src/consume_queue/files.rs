@@ -89,19 +89,20 @@ impl QueueFlushState {
 }
 
 impl ConsumeQueueStore {
-    /// Returns the queue's file that starts at `base`, from the cache if it is open. With `create`,
-    /// a missing or short file is created or extended to the full file size.
+    /// Returns the queue's file that starts at the byte position `file_start`. Open files are
+    /// cached. With `create`, a missing file is created, and a short file is extended to the full
+    /// file size.
     pub(super) fn file(
         &self,
         queue: &ConsumeQueue,
-        base: u64,
+        file_start: u64,
         create: bool,
     ) -> io::Result<Arc<File>> {
-        if let Some(file) = self.open_files.lock().get((queue.instance_id, base)) {
+        if let Some(file) = self.open_files.lock().get((queue.instance_id, file_start)) {
             return Ok(file);
         }
 
-        let path = queue.dir.join(file_name(base));
+        let path = queue.dir.join(file_name(file_start));
         if create {
             fs::create_dir_all(&queue.dir)?;
         }
@@ -111,6 +112,8 @@ impl ConsumeQueueStore {
             .write(true)
             .create(create)
             .truncate(false);
+
+        // If the process is out of file descriptors, this closes the cached files and retries.
         let file = self.open_with_cache_as_reserve(|| options.open(&path))?;
         if create && file.metadata()?.len() < self.file_size {
             file.set_len(self.file_size)?;
@@ -119,7 +122,7 @@ impl ConsumeQueueStore {
         let file = Arc::new(file);
         self.open_files
             .lock()
-            .put((queue.instance_id, base), file.clone());
+            .put((queue.instance_id, file_start), file.clone());
         Ok(file)
     }
 
@@ -174,9 +177,11 @@ impl ConsumeQueueStore {
         offset + per_file - offset % per_file
     }
 
-    /// Writes the new units of all queues to their files, without a sync. Also drops written units
-    /// from memory if their records have left the ring, which starts at `ring_oldest`. Called by
-    /// the background thread.
+    /// Writes the new units of all queues to their files, without a sync. Called by the background
+    /// thread.
+    ///
+    /// Also evicts the written units whose records have left the ring, the in-memory buffer of the
+    /// newest part of the log. `ring_oldest` is the log position at which the ring starts.
     pub(crate) fn write_dirty(&self, ring_oldest: u64) -> Result<(), StoreError> {
         let mut flush_state = self.flush_state.lock();
 
@@ -184,11 +189,14 @@ impl ConsumeQueueStore {
         let mut remaining = dirty_queues.into_iter();
         let mut failure = None;
         for queue in remaining.by_ref() {
-            // Clear the flag before writing, so that a unit that arrives meanwhile marks the queue
-            // as dirty again. After a failure, mark it here, unless such a unit has done so.
+            // Clear the flag before writing, so that a unit that arrives during the write marks the
+            // queue as dirty again.
             queue.has_unwritten_units.store(false, Ordering::Release);
             if let Err(e) = self.write_queue(&mut flush_state, &queue) {
-                if !queue.has_unwritten_units.swap(true, Ordering::AcqRel) {
+                // The queue is still dirty. Put it back on the list, unless a newly arrived unit has
+                // already done that.
+                let is_listed_again = queue.has_unwritten_units.swap(true, Ordering::AcqRel);
+                if !is_listed_again {
                     self.dirty_queues.lock().push(queue.clone());
                 }
                 failure = Some(StoreError::io("write", &queue.dir, e));
@@ -204,8 +212,8 @@ impl ConsumeQueueStore {
             return Err(error);
         }
 
-        // Light queues share one journal. Read their count before writing it, so that only units
-        // that were really written are subtracted.
+        // All light queues share one journal. Read the number of their unwritten units before
+        // writing the journal, so that only units that were really written are subtracted.
         let light_unit_count = self.unwritten_light_units.load(Ordering::Acquire);
         self.light_queue_index.write()?;
         self.unwritten_light_units
@@ -215,7 +223,8 @@ impl ConsumeQueueStore {
         Ok(())
     }
 
-    /// Writes the unwritten units of one queue to its files, without a sync.
+    /// Writes a queue's units (its index entries) that are only in memory so far to the queue's
+    /// files, without a sync.
     pub(super) fn write_queue(
         &self,
         flush_state: &mut QueueFlushState,
@@ -225,57 +234,69 @@ impl ConsumeQueueStore {
             return Ok(());
         }
 
+        // Each iteration writes the units that belong to one file.
         loop {
-            // Encode the unwritten units that belong to one file under the queue's lock, and write
-            // them without it. `position` and `base` are the byte positions in the queue of the
-            // first such unit and of its file.
-            let (position, base) = {
+            // Encode the units while holding the queue's lock. The lock is released before the
+            // write. Both results are byte positions in the queue.
+            let (first_unit_position, file_start) = {
                 let inner = queue.inner.lock();
-                let end = inner.cached_tail_start_offset + inner.cached_tail_units.len() as i64;
-                if inner.written_until_queue_offset >= end {
+                let end_offset =
+                    inner.cached_tail_start_offset + inner.cached_tail_units.len() as i64;
+                if inner.written_until_queue_offset >= end_offset {
                     return Ok(());
                 }
 
-                let position = inner.written_until_queue_offset as u64 * UNIT as u64;
-                let base = position - position % self.file_size;
-                let end_in_file = end.min(((base + self.file_size) / UNIT as u64) as i64);
+                let first_unit_position = inner.written_until_queue_offset as u64 * UNIT as u64;
+                let file_start = first_unit_position - first_unit_position % self.file_size;
+                let end_offset_in_file =
+                    end_offset.min(((file_start + self.file_size) / UNIT as u64) as i64);
 
                 flush_state.encode_buffer.clear();
-                let from =
+                let cache_start_index =
                     (inner.written_until_queue_offset - inner.cached_tail_start_offset) as usize;
-                let to = (end_in_file - inner.cached_tail_start_offset) as usize;
-                for unit in inner.cached_tail_units.range(from..to) {
+                let cache_end_index =
+                    (end_offset_in_file - inner.cached_tail_start_offset) as usize;
+                for unit in inner
+                    .cached_tail_units
+                    .range(cache_start_index..cache_end_index)
+                {
                     flush_state.encode_buffer.extend_from_slice(&unit.encode());
                 }
-                (position, base)
+                (first_unit_position, file_start)
             };
 
-            let file = self.file(queue, base, true)?;
-            let is_new_file = !queue.inner.lock().file_start_positions.contains(&base);
+            let create_if_missing = true;
+            let file = self.file(queue, file_start, create_if_missing)?;
+            let is_new_file = !queue
+                .inner
+                .lock()
+                .file_start_positions
+                .contains(&file_start);
 
-            // If the queue starts in the middle of a new file, fillers precede its first unit.
-            if is_new_file && position > base {
+            // If the queue starts in the middle of a new file, pad the start of the file with
+            // filler units.
+            if is_new_file && first_unit_position > file_start {
                 let fillers = CqUnit::FILLER
                     .encode()
-                    .repeat(((position - base) / UNIT as u64) as usize);
+                    .repeat(((first_unit_position - file_start) / UNIT as u64) as usize);
                 write_all_at(&*self.disk, &file, &fillers, 0)?;
             }
             write_all_at(
                 &*self.disk,
                 &file,
                 &flush_state.encode_buffer,
-                position - base,
+                first_unit_position - file_start,
             )?;
             flush_state.unsynced_files.insert((
                 queue.instance_id,
-                base,
-                queue.dir.join(file_name(base)),
+                file_start,
+                queue.dir.join(file_name(file_start)),
             ));
 
             let mut inner = queue.inner.lock();
             if is_new_file {
-                self.remove_files_before_gap(queue, &mut inner, base);
-                inner.file_start_positions.push(base);
+                self.remove_files_before_gap(queue, &mut inner, file_start);
+                inner.file_start_positions.push(file_start);
             }
 
             let unit_count = flush_state.encode_buffer.len() / UNIT;
@@ -319,7 +340,7 @@ impl ConsumeQueueStore {
     pub(crate) fn sync(&self) -> Result<(), StoreError> {
         self.light_queue_index.sync()?;
 
-        let (mut unsynced, must_sync_all) = {
+        let (mut unsynced_files, must_sync_all) = {
             let mut flush_state = self.flush_state.lock();
             let must_sync_all = std::mem::take(&mut flush_state.must_sync_all_files);
             (
@@ -328,25 +349,27 @@ impl ConsumeQueueStore {
             )
         };
 
-        // With many files, syncing the whole file system is faster. `None` means that each file
-        // must be synced instead, because there are only a few or the system has no `syncfs`.
-        let syncfs_result = if unsynced.len() < SYNCFS_THRESHOLD && !must_sync_all {
-            None
-        } else {
+        // With many files, syncing the whole file system (`syncfs`) is faster than syncing each
+        // file.
+        let prefers_syncfs = must_sync_all || unsynced_files.len() >= SYNCFS_THRESHOLD;
+        let syncfs_result = if prefers_syncfs {
             match File::open(&self.root) {
                 Ok(directory) => self.disk.sync_file_system(&directory),
                 Err(e) => Some(Err(e)),
             }
+        } else {
+            None
         };
         let result = match syncfs_result {
             Some(outcome) => outcome.map_err(|e| StoreError::sync(&self.root, e)),
-            None => self.sync_each(&mut unsynced, must_sync_all),
+            // `syncfs` was not tried, or this system does not have it.
+            None => self.sync_each(&mut unsynced_files, must_sync_all),
         };
 
         // After a failure, the next sync must cover the same files.
         if result.is_err() {
             let mut flush_state = self.flush_state.lock();
-            flush_state.unsynced_files.extend(unsynced);
+            flush_state.unsynced_files.extend(unsynced_files);
             flush_state.must_sync_all_files |= must_sync_all;
         }
         result
@@ -417,59 +440,68 @@ impl ConsumeQueueStore {
         Ok(())
     }
 
-    /// Removes the units from `offset` on, in memory and in files.
+    /// Removes a queue's units at `new_max_offset` and beyond, in memory and in the queue's files.
     pub(super) fn truncate_queue(
         &self,
         queue: &ConsumeQueue,
-        offset: i64,
+        new_max_offset: i64,
     ) -> Result<(), StoreError> {
         let _flush_state = self.flush_state.lock();
 
-        let written_until = {
+        let previously_written_until = {
             let mut inner = queue.inner.lock();
-            let max = queue.max_offset.load(Ordering::Relaxed);
-            if offset >= max {
+            let old_max_offset = queue.max_offset.load(Ordering::Relaxed);
+            if new_max_offset >= old_max_offset {
                 return Ok(());
             }
 
-            let kept_count = usize::try_from(offset - inner.cached_tail_start_offset).unwrap_or(0);
+            let kept_count =
+                usize::try_from(new_max_offset - inner.cached_tail_start_offset).unwrap_or(0);
             inner.cached_tail_units.truncate(kept_count);
 
             // Correct the store's count of unwritten units: subtract this queue's share before the
             // truncation, and add its share afterwards.
-            let unwritten_count = |written: i64, max: i64| (max - written).max(0) as usize;
+            let unwritten_count = |written_until_offset: i64, end_offset: i64| {
+                (end_offset - written_until_offset).max(0) as usize
+            };
             self.unwritten_units.fetch_sub(
-                unwritten_count(inner.written_until_queue_offset, max),
+                unwritten_count(inner.written_until_queue_offset, old_max_offset),
                 Ordering::Relaxed,
             );
             let previously_written_until = inner.written_until_queue_offset;
-            inner.cached_tail_start_offset = inner.cached_tail_start_offset.min(offset);
-            inner.written_until_queue_offset = inner.written_until_queue_offset.min(offset);
+            inner.cached_tail_start_offset = inner.cached_tail_start_offset.min(new_max_offset);
+            inner.written_until_queue_offset = inner.written_until_queue_offset.min(new_max_offset);
             self.unwritten_units.fetch_add(
-                unwritten_count(inner.written_until_queue_offset, offset),
+                unwritten_count(inner.written_until_queue_offset, new_max_offset),
                 Ordering::Relaxed,
             );
 
-            queue.max_offset.store(offset, Ordering::Release);
-            queue.next_append_offset.store(offset, Ordering::Relaxed);
-            // The minimum offset can be past `offset` if a topic was created again, and a late
-            // record of the deleted topic entered the queue first.
-            queue.min_offset.fetch_min(offset, Ordering::AcqRel);
+            queue.max_offset.store(new_max_offset, Ordering::Release);
+            queue
+                .next_append_offset
+                .store(new_max_offset, Ordering::Relaxed);
+            // Lower the minimum offset too if it is past the new maximum. That can happen after a
+            // topic was deleted and created again, if a late record of the deleted topic entered
+            // the new queue first.
+            queue.min_offset.fetch_min(new_max_offset, Ordering::AcqRel);
             previously_written_until
         };
 
         // Removed units that had already been written must be erased from the files, too.
-        if offset < written_until {
-            self.zero_units(queue, offset, written_until)
+        if new_max_offset < previously_written_until {
+            self.zero_units(queue, new_max_offset, previously_written_until)
         } else {
             Ok(())
         }
     }
 
-    /// Truncates every queue at the first unit whose record ends past `position` of the log.
-    /// Returns the start of the last record that remains in a queue with files, or `None` if these
-    /// queues are all empty.
+    /// Truncates every queue at the first unit whose record ends past the log position `position`.
+    ///
+    /// Returns the log position of the newest record that any queue still points to, or `None` if
+    /// all queues are empty. Light queues do not count for this result.
     pub(crate) fn truncate_to(&self, position: u64) -> Result<Option<u64>, StoreError> {
+        // A queue that is loaded later drops its units from the log position `obsolete_from` on. If
+        // an earlier truncation has set a lower position, keep that one.
         let obsolete_from = self
             .truncate_units_from_phy_offset
             .load(Ordering::Acquire)
@@ -479,20 +511,23 @@ impl ConsumeQueueStore {
 
         let mut last_record_position = None;
         for queue in self.load_all()? {
-            let first = queue.min_offset();
-            let max = queue.max_offset();
+            let min_offset = queue.min_offset();
+            let max_offset = queue.max_offset();
 
-            // Find the first unit to remove. A filler is judged by the next real unit.
-            let end = partition(first, max, |i| {
-                let record = self.first_real_unit_from(&queue, i);
-                record.map(|record| record.is_none_or(|(_, u)| u.end() <= position))
+            // Binary-search for the first unit to remove. A filler unit points to no record, so it
+            // is kept if the next real unit is kept.
+            let new_max_offset = partition(min_offset, max_offset, |offset| {
+                self.first_real_unit_from(&queue, offset)
+                    .map(|real_unit| real_unit.is_none_or(|(_, unit)| unit.end() <= position))
             })
             .map_err(|e| StoreError::io("read", &queue.dir, e))?;
 
-            self.truncate_queue(&queue, end)?;
+            self.truncate_queue(&queue, new_max_offset)?;
             self.sync_next_offset(&queue);
-            if end > first {
-                let unit = self.unit(&queue, end - 1)?.filter(|u| !u.is_filler());
+            if new_max_offset > min_offset {
+                let unit = self
+                    .unit(&queue, new_max_offset - 1)?
+                    .filter(|u| !u.is_filler());
                 last_record_position = last_record_position.max(unit.map(|u| u.phy_offset as u64));
             }
         }
@@ -501,12 +536,14 @@ impl ConsumeQueueStore {
         Ok(last_record_position)
     }
 
-    /// Raises the minimum offsets after log files were deleted, so that the log now starts at
-    /// `log_min`. Then deletes the queue files that are entirely below their queue's minimum
-    /// offset. The last file of a queue always stays.
-    pub(crate) fn expire(&self, log_min: u64) -> Result<(), StoreError> {
+    /// Expires queue units after commit log files were deleted. `log_start` is the new start of the
+    /// commit log.
+    ///
+    /// Raises the minimum offset of each queue, and then deletes the queue's files that lie
+    /// entirely below that offset. The last file of a queue always stays.
+    pub(crate) fn expire(&self, log_start: u64) -> Result<(), StoreError> {
         for queue in self.load_all()? {
-            if let Err(error) = self.correct_min_offset(&queue, log_min) {
+            if let Err(error) = self.correct_min_offset(&queue, log_start) {
                 let error = crate::error::error_chain(&error);
                 tracing::warn!(error, "a consume queue keeps its expired units for now");
                 continue;
@@ -516,23 +553,23 @@ impl ConsumeQueueStore {
             let min_position = queue.min_offset.load(Ordering::Acquire) as u64 * UNIT as u64;
             loop {
                 // Take the oldest file off the list if it has expired and another file follows.
-                let base = {
+                let file_start = {
                     let mut inner = queue.inner.lock();
                     match inner.file_start_positions[..] {
-                        [first, _, ..] if first + self.file_size <= min_position => {
+                        [oldest_start, _, ..] if oldest_start + self.file_size <= min_position => {
                             inner.file_start_positions.remove(0)
                         }
                         _ => break,
                     }
                 };
-                let path = queue.dir.join(file_name(base));
+                let path = queue.dir.join(file_name(file_start));
                 self.open_files
                     .lock()
                     .files_by_queue_and_position
-                    .remove(&(queue.instance_id, base));
+                    .remove(&(queue.instance_id, file_start));
                 fs::remove_file(&path).map_err(|e| StoreError::io("remove", path, e))?;
             }
         }
-        self.light_queue_index.expire(log_min)
+        self.light_queue_index.expire(log_start)
     }
 }

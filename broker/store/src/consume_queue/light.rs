@@ -106,9 +106,11 @@ impl LightQueueRow {
 }
 
 impl LightQueueStateTable {
-    /// Applies `change` to the head of a queue, and updates the queue's handle and the counts to
-    /// match. A queue exists while its maximum offset is above 0. Its row is kept while it exists
-    /// or has a handle.
+    /// Applies `change` to the state of a queue. Then brings the queue's handle, if there is one,
+    /// and the queue counts up to date.
+    ///
+    /// A queue exists while its maximum offset is above 0. Its row in `queues_by_name` is kept as
+    /// long as the queue exists or has a handle.
     fn update(&mut self, queue: &str, change: impl FnOnce(&mut LightQueueState)) {
         let row = self.queues_by_name.get_or_default(queue);
         let existed = row.state.max_offset > 0;
@@ -126,12 +128,14 @@ impl LightQueueStateTable {
             self.queues_by_name.remove(queue);
         }
 
-        // The queue was created or removed. A parent topic is listed only while it has queues.
+        // If the queue was created or removed, adjust the counts. A parent topic has a count only
+        // while it has queues.
         if exists != existed {
-            let parent = split(queue).0;
+            let (parent, _) = split(queue);
             let step = if exists { 1 } else { -1 };
             self.queue_count = self.queue_count.saturating_add_signed(step);
             match self.queue_count_by_parent_topic.get_mut(parent) {
+                // The parent's last queue was removed.
                 Some(1) if existed => {
                     self.queue_count_by_parent_topic.remove(parent);
                 }
@@ -155,8 +159,9 @@ impl LightQueueStateTable {
         }
     }
 
-    /// Drops the oldest handle if it is unused and holds no information that its head lacks.
-    /// Otherwise moves it to the back of the list.
+    /// Drops the oldest handle of a light queue, unless that handle is in use or knows offsets that
+    /// the queue's state lacks. A handle that must stay moves to the back of
+    /// `handles_oldest_first`.
     fn close_oldest_handle(&mut self) {
         let Some(handle) = self
             .handles_oldest_first
@@ -166,7 +171,8 @@ impl LightQueueStateTable {
             return;
         };
 
-        // This function and the row each hold one reference. Any further one belongs to a user.
+        // This function holds one reference, and the queue's row in `queues_by_name` holds another.
+        // Any further reference means that the handle is in use.
         if Arc::strong_count(&handle) > 2 {
             return self.handles_oldest_first.push_back(handle);
         }
@@ -174,8 +180,10 @@ impl LightQueueStateTable {
         // The last user may have changed the handle just before dropping it. The fence makes that
         // change visible here.
         std::sync::atomic::fence(Ordering::Acquire);
-        // Only the handle knows the offsets that are assigned but not visible yet, so keep it while
-        // there are any. Consumers still have such offsets after a removal that was not finished.
+
+        // Only the handle knows the offsets between `max_offset` and `end_offset`, so keep the
+        // handle while there are any. Either they are assigned to records that are not visible yet,
+        // or the queue's removal is unfinished and consumers still refer to them.
         if handle.end_offset() > handle.max_offset() {
             return self.handles_oldest_first.push_back(handle);
         }
@@ -326,38 +334,40 @@ impl LightQueueIndex {
         }
     }
 
-    /// Adds a record's unit to a queue at `offset`, or removes the queue if `offset` is
-    /// [`REMOVED`]. Any other offset that is out of range is ignored. Records must come in the
-    /// order of the log, and only once.
+    /// Adds a record's unit to a queue at `offset`. If `offset` is [`REMOVED`], removes the queue
+    /// instead. Does not change the queue for any other negative offset, or for `i64::MAX`.
+    ///
+    /// Call this once for each record, in the order of the log.
     pub(crate) fn push(&self, queue_name: &str, offset: i64, unit: CqUnit, timestamp: i64) {
         let log_point = CommitLogPoint::at(unit.phy_offset as u64);
-        let mut heads = self.queue_states.lock();
-        heads.dispatched_until = log_point;
+        let mut states = self.queue_states.lock();
+        states.dispatched_until = log_point;
 
-        heads.update(queue_name, |head| {
+        states.update(queue_name, |state| {
             if offset == REMOVED {
-                return self.replace(log_point, queue_name, head, LightQueueState::default());
+                return self.replace(log_point, queue_name, state, LightQueueState::default());
             }
             if !(0..i64::MAX).contains(&offset) {
                 return;
             }
 
-            // A small gap before `offset` is filled below. If the offset goes back, the queue was
-            // deleted and starts again. If it jumps further ahead, this log lacks the earlier
-            // records. In both cases, restart the queue at `offset`.
-            let max_gap = if head.is_empty() { 0 } else { MAX_FILLER_GAP };
-            let continues_queue = (0..=max_gap).contains(&(offset - head.max_offset));
+            // Normally `offset` is the end of the queue, or follows it after a small gap, which is
+            // filled below. In two other cases, the queue restarts at `offset`:
+            // - The offset goes back, because the queue was deleted and created again.
+            // - The offset jumps further ahead, because this log lacks the earlier records.
+            let max_gap = if state.is_empty() { 0 } else { MAX_FILLER_GAP };
+            let continues_queue = (0..=max_gap).contains(&(offset - state.max_offset));
             if !continues_queue {
                 self.replace(
                     log_point,
                     queue_name,
-                    head,
+                    state,
                     LightQueueState::empty(offset, timestamp),
                 );
             }
 
             // Append a filler for each offset of the gap, and then the unit itself.
-            for next_offset in head.max_offset..=offset {
+            for next_offset in state.max_offset..=offset {
                 let next_unit = if next_offset < offset {
                     CqUnit::FILLER
                 } else {
@@ -371,13 +381,13 @@ impl LightQueueIndex {
                         record_size: next_unit.size,
                         tags_code: next_unit.tags_code,
                         store_timestamp: timestamp,
-                        is_first_in_queue: head.is_empty(),
-                        links: head.links(levels(next_offset)),
+                        is_first_in_queue: state.is_empty(),
+                        links: state.links(levels(next_offset)),
                     }),
                 };
                 let position = self.journal.append(&entry);
                 if let JournalPayload::Unit(journal_unit) = &entry.payload {
-                    head.link(position, log_point, journal_unit);
+                    state.link(position, log_point, journal_unit);
                 }
             }
         });
@@ -498,51 +508,54 @@ impl LightQueueIndex {
         self.read_units(read, queue, offset, count, out)
     }
 
-    /// Appends up to `count` units from `offset` on to `out`, but at most [`MAX_UNITS_PER_READ`].
-    /// `read` reads the journal at a position. Appends nothing if the queue does not have that
-    /// offset, or if an error occurs.
+    /// Appends to `out` the units of `queue` from `offset` on: at most `count`, and at most
+    /// [`MAX_UNITS_PER_READ`]. Appends nothing if the queue does not have `offset`, or if an error
+    /// occurs.
+    ///
+    /// `read_journal` fills a buffer from a position in the journal.
     fn read_units(
         &self,
-        read: impl Fn(u64, &mut [u8]) -> io::Result<usize>,
+        read_journal: impl Fn(u64, &mut [u8]) -> io::Result<usize>,
         queue: &str,
         offset: i64,
         count: usize,
         out: &mut Vec<CqUnit>,
     ) -> io::Result<()> {
-        let (max, mut links) = match self
+        let (max_offset, mut links) = match self
             .queue_states
             .lock()
             .queues_by_name
             .get(queue)
             .map(|row| &row.state)
         {
-            Some(head) if (head.min_offset..head.max_offset).contains(&offset) => {
-                (head.max_offset, head.all_links())
+            Some(state) if (state.min_offset..state.max_offset).contains(&offset) => {
+                (state.max_offset, state.all_links())
             }
             _ => return Ok(()),
         };
-        let end = max.min(offset.saturating_add(count.min(MAX_UNITS_PER_READ) as i64));
+        let end = max_offset.min(offset.saturating_add(count.min(MAX_UNITS_PER_READ) as i64));
 
-        // The links point backwards, so read the units from the last to the first, and then reverse
-        // them. The first search starts at the head, and each further one at the unit just found.
+        // Each unit in the journal links to earlier units. So read the units from the last to the
+        // first, and then reverse them. The first search starts at the end of the queue, and each
+        // further search at the unit just found.
         let previous_len = out.len();
-        let mut from = max;
+        let mut from = max_offset;
         for target in (offset..end).rev() {
-            let (log_point, unit) =
-                seek(&read, queue, (from, &links), target).inspect_err(|_| {
+            let (log_point, journal_unit) = seek(&read_journal, queue, (from, &links), target)
+                .inspect_err(|_| {
                     out.truncate(previous_len);
                 })?;
             let cq_unit = CqUnit {
                 phy_offset: log_point.position() as i64,
-                size: unit.record_size,
-                tags_code: unit.tags_code,
+                size: journal_unit.record_size,
+                tags_code: journal_unit.tags_code,
             };
             out.push(if cq_unit.is_filler() {
                 CqUnit::FILLER
             } else {
                 cq_unit
             });
-            (from, links) = (target, unit.links);
+            (from, links) = (target, journal_unit.links);
         }
 
         out[previous_len..].reverse();
@@ -550,32 +563,36 @@ impl LightQueueIndex {
     }
 }
 
-/// Finds the unit of `queue` with the offset `target`, by following the skip list backwards from
-/// the later offset `from` and its `links`. `read` reads the journal at a position.
+/// Finds the unit of `queue` with the offset `target`. The units form a skip list whose links point
+/// backwards. The search starts at `from`, an offset after `target`, and `links` are the links at
+/// that offset. `read_journal` fills a buffer from a position in the journal.
 ///
-/// Returns the point of the unit's record in the log, and the unit. Fails with `InvalidData` if a
-/// link does not lead to the expected unit.
+/// Returns the place of the unit's record in the commit log, and the unit. Fails with `InvalidData`
+/// if a link does not lead to the expected unit.
 fn seek(
-    read: &impl Fn(u64, &mut [u8]) -> io::Result<usize>,
+    read_journal: &impl Fn(u64, &mut [u8]) -> io::Result<usize>,
     queue: &str,
     (from, links): (i64, &[u64]),
     target: i64,
 ) -> io::Result<(CommitLogPoint, LightQueueUnit)> {
     let mut buffer = [0; MAX_ENTRY];
-    let mut next = best_link(from, links, target);
-    while let Some((position, offset)) = next {
-        let n = read(position, &mut buffer)?;
-        let entry =
-            JournalEntry::decode(&buffer[..n]).filter(|(entry, _)| entry.queue_name == queue);
-        match entry.map(|(entry, _)| (entry.commit_log_point, entry.payload)) {
-            Some((log_point, JournalPayload::Unit(unit))) if unit.queue_offset == offset => {
-                if offset == target {
-                    return Ok((log_point, unit));
-                }
-                next = best_link(offset, &unit.links, target);
-            }
-            _ => break,
+    let mut next_link = best_link(from, links, target);
+    while let Some((position, offset)) = next_link {
+        let read_len = read_journal(position, &mut buffer)?;
+        let Some((entry, _)) = JournalEntry::decode(&buffer[..read_len]) else {
+            break;
+        };
+        let JournalPayload::Unit(unit) = entry.payload else {
+            break;
+        };
+        if entry.queue_name != queue || unit.queue_offset != offset {
+            break;
         }
+
+        if offset == target {
+            return Ok((entry.commit_log_point, unit));
+        }
+        next_link = best_link(offset, &unit.links, target);
     }
 
     Err(io::Error::new(

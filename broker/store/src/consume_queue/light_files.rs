@@ -53,13 +53,15 @@ impl ConsumeQueueStore {
         Ok(())
     }
 
-    /// Pushes the units `min..max` of the light queue `name` to a new queue with files of its own.
-    /// The caller must write and sync the last of them.
+    /// Exports the units `min..max` of the light queue `name` from the shared index to a new queue
+    /// with files of its own. The last units may still be in memory afterwards, so the caller must
+    /// write them and sync the files.
     fn export(&self, name: &str, min: i64, max: i64) -> Result<(), StoreError> {
         let queue = Arc::new(self.new_queue(name, 0));
         if min == max && max > 0 {
-            // The queue is empty, but its end offset must survive, and in a file only a unit can
-            // record it. So write one unit that points to an expired record.
+            // The queue is empty, but its end offset must survive. Queue files record the end
+            // offset only through their last unit. So write a last unit that points to an expired
+            // record.
             let expired = CqUnit {
                 phy_offset: 0,
                 size: 1,
@@ -83,7 +85,10 @@ impl ConsumeQueueStore {
                 offset += 1;
             }
             if self.unwritten_units() >= EXPORT_BATCH {
-                self.write_dirty(u64::MAX)?;
+                // Treat every record as having left the ring, so that all written units are evicted from
+                // memory.
+                let ring_oldest = u64::MAX;
+                self.write_dirty(ring_oldest)?;
             }
         }
     }

@@ -38,39 +38,41 @@ pub(crate) struct LmqDispatchTarget {
 
 impl RecordLmqDispatchPlan {
     /// Plans the dispatch of a record to the light queues that its properties name. Returns `None`
-    /// if the record enters no light queue. Fails if new queues would raise the number of light
-    /// queues above `limit`, for which `usize::MAX` means no limit.
+    /// if the record enters no light queue. Fails if the record would raise the number of light
+    /// queues above `max_light_queues`. A limit of `usize::MAX` means no limit.
     ///
-    /// `batch_counts` counts the earlier records of the same append for each queue, and this record
-    /// is added to it. It is `None` if the append has no other record.
+    /// One append may contain a batch of records. `batch_counts` then holds, for each queue, the
+    /// number of earlier records in the batch, and this function increments these numbers.
+    /// `batch_counts` is `None` for a single record.
     pub(crate) fn from_properties(
         queues: &ConsumeQueueStore,
-        limit: usize,
+        max_light_queues: usize,
         topic: &str,
         properties: &[u8],
         mut batch_counts: Option<&mut BatchRecordCounts>,
     ) -> Result<Option<Box<Self>>, PutError> {
+        // Rule out most records with a byte search for the property that names the light queues.
         if NAMED.find(properties).is_none() || !may_be_in_light_queues(topic) {
             return Ok(None);
         }
-        let Some(names) = record::property(properties, NAMES) else {
+        let Some(queue_names) = record::property(properties, NAMES) else {
             return Ok(None);
         };
 
-        let kept_properties = without_offsets(properties);
+        let properties_without_offsets = without_offsets(properties);
 
         let mut targets = SmallVec::new();
         let mut new_queue_count = 0;
         for (name_index, name) in
-            light_queues(&names).filter(|(_, name)| queues.light_queue_index.owns(name))
+            light_queues(&queue_names).filter(|(_, name)| queues.light_queue_index.owns(name))
         {
             let queue = queues.light_queue_index.get(name);
 
             // A queue that has never been assigned an offset is created by this record.
-            if limit != usize::MAX && queue.end_offset() == 0 {
+            if max_light_queues != usize::MAX && queue.end_offset() == 0 {
                 new_queue_count += 1;
-                if queues.light_queue_index.count() + new_queue_count > limit {
-                    return Err(PutError::TooManyLightQueues(limit));
+                if queues.light_queue_index.count() + new_queue_count > max_light_queues {
+                    return Err(PutError::TooManyLightQueues(max_light_queues));
                 }
             }
 
@@ -90,11 +92,11 @@ impl RecordLmqDispatchPlan {
             return Ok(None);
         }
 
+        let separator_count = memchr::memchr_iter(SEPARATOR as u8, queue_names.as_bytes()).count();
         Ok(Some(Box::new(Self {
-            properties_len_without_offsets: kept_properties.len(),
-            properties: kept_properties,
-            listed_queue_name_count: 1 + memchr::memchr_iter(SEPARATOR as u8, names.as_bytes())
-                .count(),
+            properties_len_without_offsets: properties_without_offsets.len(),
+            properties: properties_without_offsets,
+            listed_queue_name_count: separator_count + 1,
             queues: targets,
             is_queue_removal: false,
         })))
@@ -128,36 +130,40 @@ impl RecordLmqDispatchPlan {
         }
     }
 
-    /// Adds the property [`OFFSETS`] to the record's properties. It lists the offsets that the
-    /// record will get, one for each name in [`NAMES`] and in the same order. A removal needs no
-    /// offsets. Call it under the append lock.
+    /// Adds the property [`OFFSETS`] to the record's properties. That property lists the record's
+    /// offset in each queue that the property [`NAMES`] lists, in the same order. A record that
+    /// removes its queues needs no offsets.
+    ///
+    /// The caller must hold the append lock.
     pub(crate) fn assign_offsets(&mut self) -> Result<(), PutError> {
-        if self.queues.iter().any(|light| light.queue.is_deleted()) {
+        const END_OF_NAME: u8 = 1;
+        const END_OF_VALUE: u8 = 2;
+
+        if self.queues.iter().any(|target| target.queue.is_deleted()) {
             return Err(PutError::Busy("a light queue is being deleted"));
         }
         if self.is_queue_removal {
             return Ok(());
         }
 
-        // Replace the offsets of an earlier attempt. The byte 1 ends a property's name, and the
-        // byte 2 ends its value.
+        // An earlier attempt to append the record may have added offsets already. Replace them.
         let out = &mut self.properties;
         out.truncate(self.properties_len_without_offsets);
         out.extend_from_slice(OFFSETS.as_bytes());
-        out.push(1);
-        let mut queues = self.queues.iter().peekable();
+        out.push(END_OF_NAME);
+        let mut targets = self.queues.iter().peekable();
         for name_index in 0..self.listed_queue_name_count {
             if name_index > 0 {
                 out.push(SEPARATOR as u8);
             }
-            // Upstream needs a number for each name, so a name without a target queue gets 0.
-            let target = queues.next_if(|queue| queue.index_in_dispatch_property == name_index);
-            let offset = target.map_or(0, |light| {
-                light.queue.end_offset() + light.earlier_records_in_batch
+            // Upstream expects a number for each name, so write 0 for a name that is no light queue.
+            let target = targets.next_if(|target| target.index_in_dispatch_property == name_index);
+            let offset = target.map_or(0, |target| {
+                target.queue.end_offset() + target.earlier_records_in_batch
             });
             out.extend_from_slice(itoa::Buffer::new().format(offset).as_bytes());
         }
-        out.push(2);
+        out.push(END_OF_VALUE);
 
         if out.len() <= MAX_PROPERTIES {
             Ok(())

@@ -3,7 +3,8 @@
 use super::*;
 
 impl ConsumeQueueStore {
-    /// Returns the queue in `slot`. On first use, reads its files and repairs them from the log.
+    /// Returns the queue in `slot`. On first use, reads the queue's files and repairs them from the
+    /// log.
     pub(super) fn load(
         &self,
         slot: &RwLock<LazyConsumeQueue>,
@@ -24,24 +25,27 @@ impl ConsumeQueueStore {
         let queue = Arc::new(self.new_queue(topic, queue_id));
         self.recover(&queue)?;
 
-        // Rebuild from the log the units that are missing at the start or at the end, compared with
-        // the range that the queue had at the last checkpoint.
+        // The queue should still have the range of offsets that it had at the last checkpoint. If
+        // units are missing at the start or at the end of that range, rebuild them from the log.
         let key = (topic.to_owned(), queue_id);
-        let expected = self.checkpointed_ranges.lock().get(&key).copied();
-        if self.are_first_files_missing(&queue, expected.as_ref())? {
+        let checkpointed_range = self.checkpointed_ranges.lock().get(&key).copied();
+        if self.are_first_files_missing(&queue, checkpointed_range.as_ref())? {
             self.rebuild_first_files(&queue)?;
         }
-        if expected.is_some_and(|expected| queue.max_offset() < expected.max_offset) {
+        if checkpointed_range
+            .is_some_and(|checkpointed_range| queue.max_offset() < checkpointed_range.max_offset)
+        {
             self.rebuild(&queue)?;
         }
 
-        // A queue without readable units may have been given an offset at which it must continue.
+        // A queue without readable units must continue at `end_if_empty`, if its end is still below
+        // that offset.
         if queue.min_offset() == queue.max_offset() && queue.max_offset() < end_if_empty {
             self.continue_empty_queue_at(&queue, end_if_empty)?;
         }
 
-        // Remove the expected range only now, because after an error the next attempt needs it
-        // again.
+        // Forget the checkpointed range only now. If a step above fails, the next attempt to load
+        // the queue needs that range again.
         self.checkpointed_ranges.lock().remove(&key);
 
         if let Some(listener) = self.on_load.get() {
@@ -72,7 +76,7 @@ impl ConsumeQueueStore {
     }
 
     /// Sets the offsets of a queue from its files, and erases everything after the last valid unit.
-    /// A unit is valid if it points into the log, to a record of this queue and offset.
+    /// A unit is valid if it points to a record in the log that has the unit's queue and offset.
     pub(super) fn recover(&self, queue: &ConsumeQueue) -> Result<(), StoreError> {
         let io = |e| StoreError::io("read", &queue.dir, e);
         let mut inner = queue.inner.lock();
@@ -81,35 +85,35 @@ impl ConsumeQueueStore {
         let first_offset = inner
             .file_start_positions
             .first()
-            .map_or(0, |base| (base / UNIT as u64) as i64);
+            .map_or(0, |file_start| (file_start / UNIT as u64) as i64);
         let written_end = self
             .find_written_end(queue, &inner.file_start_positions)
             .map_err(io)?
             .unwrap_or(first_offset);
-        let end = self
+        let valid_end = self
             .find_valid_end(queue, first_offset, written_end)
             .map_err(io)?;
 
-        if end == first_offset {
+        if valid_end == first_offset {
             // The files contain no valid unit. Remove them; new ones are written from the log.
-            for base in std::mem::take(&mut inner.file_start_positions) {
+            for file_start in std::mem::take(&mut inner.file_start_positions) {
                 self.open_files
                     .lock()
                     .files_by_queue_and_position
-                    .remove(&(queue.instance_id, base));
-                let path = queue.dir.join(file_name(base));
+                    .remove(&(queue.instance_id, file_start));
+                let path = queue.dir.join(file_name(file_start));
                 fs::remove_file(&path).map_err(|e| StoreError::io("remove", path, e))?;
             }
         }
 
-        inner.cached_tail_start_offset = end;
-        inner.written_until_queue_offset = end;
-        queue.next_append_offset.store(end, Ordering::Relaxed);
-        queue.max_offset.store(end, Ordering::Release);
-        let files = inner.file_start_positions.clone();
+        inner.cached_tail_start_offset = valid_end;
+        inner.written_until_queue_offset = valid_end;
+        queue.next_append_offset.store(valid_end, Ordering::Relaxed);
+        queue.max_offset.store(valid_end, Ordering::Release);
+        let file_starts = inner.file_start_positions.clone();
         drop(inner);
 
-        self.zero_after_end(queue, end, &files)
+        self.zero_after_end(queue, valid_end, &file_starts)
             .map_err(|e| StoreError::io("cut", &queue.dir, e))?;
         self.correct_min_offset(queue, self.log.min_offset())
     }
@@ -117,36 +121,37 @@ impl ConsumeQueueStore {
     /// Returns the start positions of the queue's files that can be used, and restores the length
     /// of truncated files.
     fn usable_files(&self, queue: &ConsumeQueue) -> io::Result<Vec<u64>> {
-        let mut bases = self.open_with_cache_as_reserve(|| numbered_files(&queue.dir))?;
-        bases.retain(|base| base % self.file_size == 0);
+        let mut file_starts = self.open_with_cache_as_reserve(|| numbered_files(&queue.dir))?;
+        file_starts.retain(|file_start| file_start % self.file_size == 0);
 
         // Use only the newest run of consecutive files.
-        let first_after_gap = bases
+        let first_after_gap = file_starts
             .windows(2)
-            .rposition(|w| w[1] != w[0] + self.file_size)
+            .rposition(|pair| pair[1] != pair[0] + self.file_size)
             .map_or(0, |i| i + 1);
-        bases.drain(..first_after_gap);
+        file_starts.drain(..first_after_gap);
 
-        // Restore the length of each truncated file, because upstream rejects short files. The
-        // units that it has lost are rebuilt later.
+        // Extend each truncated file to its full length, because Apache's broker rejects short
+        // files. The units that were cut off are rebuilt later.
         let mut unusable_count = 0;
-        for (i, base) in bases.iter().enumerate() {
-            let path = queue.dir.join(file_name(*base));
+        for (i, file_start) in file_starts.iter().enumerate() {
+            let path = queue.dir.join(file_name(*file_start));
             if fs::metadata(&path)?.len() < self.file_size {
                 OpenOptions::new()
                     .write(true)
                     .open(&path)?
                     .set_len(self.file_size)?;
-                if i + 1 < bases.len() {
+                let is_last_file = i + 1 == file_starts.len();
+                if !is_last_file {
                     unusable_count = i + 1;
                 }
             }
         }
 
-        // A truncated file other than the last leaves a gap in the units. So treat it as missing,
-        // together with all files before it.
-        bases.drain(..unusable_count);
-        Ok(bases)
+        // A truncated file other than the last leaves a gap in the units. So treat that file and
+        // all earlier files as missing.
+        file_starts.drain(..unusable_count);
+        Ok(file_starts)
     }
 
     /// Returns the offset after the last written unit in the files that start at `bases`, or `None`
@@ -230,12 +235,12 @@ impl ConsumeQueueStore {
 
     /// Rebuilds the end of a damaged queue from the log, starting after its last valid unit.
     pub(super) fn rebuild(&self, queue: &Arc<ConsumeQueue>) -> Result<(), StoreError> {
-        let from = self
-            .unit(queue, queue.max_offset() - 1)?
-            .map_or(0, CqUnit::end)
-            .max(self.log.min_offset());
+        // Scan the log from the end of the last unit's record, or else from the start of the log.
+        let last_unit = self.unit(queue, queue.max_offset() - 1)?;
+        let from = last_unit.map_or(0, CqUnit::end).max(self.log.min_offset());
         tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, max_offset = queue.max_offset(), from, "a damaged consume queue is rebuilt");
 
+        // Stop at the log position from which units are obsolete.
         let log_end = self.truncate_units_from_phy_offset.load(Ordering::Acquire);
         crate::commit_log::scan::scan(
             &self.log,
@@ -255,14 +260,15 @@ impl ConsumeQueueStore {
         )?;
         self.sync_next_offset(queue);
 
-        // Write and sync the units now. The checkpoint file `offsets` already says that they are on
-        // disk, and retention relies on that.
+        // Write and sync the units now. The checkpoint file `offsets` already says that these units
+        // are on disk, and retention relies on the checkpoint.
         let io = |e| StoreError::io("write", &queue.dir, e);
         self.write_queue(&mut self.flush_state.lock(), queue)
             .map_err(io)?;
-        let files = queue.inner.lock().file_start_positions.clone();
-        for base in files {
-            let file = self.file(queue, base, false).map_err(io)?;
+        let file_starts = queue.inner.lock().file_start_positions.clone();
+        for file_start in file_starts {
+            let create = false;
+            let file = self.file(queue, file_start, create).map_err(io)?;
             self.disk.sync_data(&file).map_err(io)?;
         }
 
@@ -302,8 +308,8 @@ impl ConsumeQueueStore {
         }))
     }
 
-    /// Rebuilds the units before the queue's first file from the log. Does nothing unless the log
-    /// still has records whose offsets lead up to that file without a gap.
+    /// Rebuilds from the log the units that precede the queue's first file. Does nothing unless the
+    /// log still has the records whose offsets lead up to that file without a gap.
     pub(super) fn rebuild_first_files(&self, queue: &ConsumeQueue) -> Result<(), StoreError> {
         let first_offset_in_files = queue
             .inner
@@ -311,25 +317,25 @@ impl ConsumeQueueStore {
             .file_start_positions
             .first()
             .map_or(0, |base| base / UNIT as u64) as i64;
-        let to = self
+        let scan_end = self
             .unit(queue, first_offset_in_files)?
             .map_or(0, |unit| unit.phy_offset as u64);
 
         // Scan the log up to the record of the first existing unit, and collect the last run of
-        // consecutive offsets, which starts at `begin`. A jump in the offsets starts a new run, for
-        // example because the topic was deleted and created again.
-        let mut begin = first_offset_in_files;
+        // consecutive offsets. A new run starts wherever the offsets jump, for example because the
+        // topic was deleted and created again.
+        let mut run_start_offset = first_offset_in_files;
         let mut units = Vec::new();
         crate::commit_log::scan::scan(
             &self.log,
             self.log.min_offset(),
-            to,
+            scan_end,
             |position, record, _| {
                 let Some(offset) = record.offset_in(&queue.topic, queue.queue_id) else {
                     return Ok(());
                 };
-                if offset != begin + units.len() as i64 {
-                    begin = offset;
+                if offset != run_start_offset + units.len() as i64 {
+                    run_start_offset = offset;
                     units = Vec::new();
                 }
                 units.push(CqUnit {
@@ -341,49 +347,59 @@ impl ConsumeQueueStore {
             },
         )?;
 
-        let reaches_first_file =
-            !units.is_empty() && begin >= 0 && begin + units.len() as i64 == first_offset_in_files;
+        let reaches_first_file = !units.is_empty()
+            && run_start_offset >= 0
+            && run_start_offset + units.len() as i64 == first_offset_in_files;
         if !reaches_first_file {
             return Ok(());
         }
 
-        tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, from = begin, to = first_offset_in_files, "the first files of a consume queue are missing: they are rebuilt");
-        self.prepend_units(queue, begin, &units)?;
+        tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, from = run_start_offset, to = first_offset_in_files, "the first files of a consume queue are missing: they are rebuilt");
+        self.prepend_units(queue, run_start_offset, &units)?;
         self.correct_min_offset(queue, self.log.min_offset())
     }
 
-    /// Writes and syncs new files for `units`, which start at the offset `begin` and end where the
+    /// Writes and syncs new files for `units`, which start at the offset `first_offset` and end where the
     /// queue's first file starts.
     fn prepend_units(
         &self,
         queue: &ConsumeQueue,
-        begin: i64,
+        first_offset: i64,
         units: &[CqUnit],
     ) -> Result<(), StoreError> {
         let io = |e| StoreError::io("write", &queue.dir, e);
         let _flush_state = self.flush_state.lock();
 
-        // Write the last file first. After a crash, the next startup then still detects that files
-        // are missing.
-        let mut to = begin + units.len() as i64;
-        while to > begin {
-            // This file gets the units `from..to`, preceded by fillers if they start in its middle.
-            let base = (to - 1) as u64 * UNIT as u64 / self.file_size * self.file_size;
-            let from = begin.max((base / UNIT as u64) as i64);
-            let mut bytes = CqUnit::FILLER
-                .encode()
-                .repeat(from as usize - (base / UNIT as u64) as usize);
-            for unit in &units[(from - begin) as usize..(to - begin) as usize] {
+        // Write the files from the last to the first. If a crash interrupts this loop, the queue's
+        // first files are still missing, and the next startup detects that.
+        let mut to = first_offset + units.len() as i64;
+        while to > first_offset {
+            // This iteration writes the file that contains the unit before `to`.
+            let last_unit_position = (to - 1) as u64 * UNIT as u64;
+            let file_start = last_unit_position / self.file_size * self.file_size;
+            let first_offset_in_file = (file_start / UNIT as u64) as i64;
+
+            // The file gets the units `from..to`. Fillers take the place of any earlier units.
+            let from = first_offset.max(first_offset_in_file);
+            let filler_count = (from - first_offset_in_file) as usize;
+            let mut bytes = CqUnit::FILLER.encode().repeat(filler_count);
+            for unit in &units[(from - first_offset) as usize..(to - first_offset) as usize] {
                 bytes.extend_from_slice(&unit.encode());
             }
 
-            let file = self.file(queue, base, true).map_err(io)?;
+            let create = true;
+            let file = self.file(queue, file_start, create).map_err(io)?;
+
             // Sync now, because the checkpoint file `offsets` already says that these units are on
             // disk.
             write_all_at(&*self.disk, &file, &bytes, 0)
                 .and_then(|()| self.disk.sync_data(&file))
                 .map_err(io)?;
-            queue.inner.lock().file_start_positions.insert(0, base);
+            queue
+                .inner
+                .lock()
+                .file_start_positions
+                .insert(0, file_start);
             to = from;
         }
         Ok(())
@@ -448,9 +464,11 @@ impl ConsumeQueueStore {
         ranges
     }
 
-    /// Whether the record that `unit` points to has this queue and offset. Also returns true if
-    /// there is no record to check, because the unit is a filler or the record has expired or is
-    /// lost.
+    /// Whether `unit`, which is at `offset` in `queue`, points to a record that has the same queue
+    /// and offset.
+    ///
+    /// Also returns true if there is no record to check: the unit is a filler, or the record has
+    /// expired or is lost.
     pub(super) fn points_at_its_record(
         &self,
         queue: &ConsumeQueue,
@@ -462,27 +480,29 @@ impl ConsumeQueueStore {
             return Ok(true);
         }
 
-        // A record's offsets in light queues are in its properties, at its end, so read the whole
-        // record.
+        // The offset in a light queue is stored in the record's properties, which come last. So
+        // read the whole record.
         if is_light_queue(&queue.topic) {
             let mut bytes = vec![0; unit.size as usize];
-            let n = self.log.read(position, &mut bytes)?;
-            let record =
-                StoredRecord::parse(&bytes[..n], false).filter(|r| r.phy_offset == position);
+            let read_len = self.log.read(position, &mut bytes)?;
+            let check_crc = false;
+            let record = StoredRecord::parse(&bytes[..read_len], check_crc)
+                .filter(|record| record.phy_offset == position);
             let record_offset =
                 record.and_then(|record| record.offset_in(&queue.topic, queue.queue_id));
             return Ok(record_offset == Some(offset));
         }
 
-        // For any other queue, the record's first fields suffice. The queue id is at byte 12.
-        let mut head = [0; record::PHY_OFFSET_AT + 8];
-        let n = self.log.read(unit.phy_offset as u64, &mut head)?;
-        Ok(n == head.len()
-            && record::peek(&head)
-                == (PeekResult::Record {
-                    size: unit.size as usize,
-                })
-            && record::i32_at(&head, 12) == Some(queue.queue_id)
+        // For any other queue, the record's first fields suffice.
+        const QUEUE_ID_AT: usize = 12;
+        let mut head = [0; record::PHY_OFFSET_AT + size_of::<i64>()];
+        let read_len = self.log.read(position, &mut head)?;
+        let expected_record = PeekResult::Record {
+            size: unit.size as usize,
+        };
+        Ok(read_len == head.len()
+            && record::peek(&head) == expected_record
+            && record::i32_at(&head, QUEUE_ID_AT) == Some(queue.queue_id)
             && record::i64_at(&head, record::QUEUE_OFFSET_AT) == Some(offset)
             && record::i64_at(&head, record::PHY_OFFSET_AT) == Some(unit.phy_offset))
     }

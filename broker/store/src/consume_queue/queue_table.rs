@@ -46,10 +46,12 @@ pub(crate) fn read(path: &Path) -> io::Result<QueueTable> {
     }))
 }
 
-/// Decodes a table, or returns `None` if it is damaged. A table consists of the magic, the number
-/// of index files and their names, one entry for each queue, and the CRC of all that precedes it.
+/// Decodes a queue table, or returns `None` if it is damaged.
+///
+/// A table consists of [`MAGIC`], the number of index files, the names of these files, one entry
+/// for each queue, and a CRC of all preceding bytes.
 pub(crate) fn decode(bytes: &[u8]) -> Option<QueueTable> {
-    let (content, crc) = bytes.split_at_checked(bytes.len().checked_sub(4)?)?;
+    let (content, crc) = bytes.split_at_checked(bytes.len().checked_sub(size_of::<u32>())?)?;
     if crc32fast::hash(content).to_be_bytes() != crc {
         return None;
     }
@@ -64,11 +66,12 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<QueueTable> {
     let mut table = QueueTable::default();
     let file_count = u32::from_be_bytes(take(4)?.try_into().ok()?);
     for _ in 0..file_count {
+        // The name of an index file is a number.
         let name = u64::from_be_bytes(take(8)?.try_into().ok()?);
         table.index_file_names.push(name);
     }
 
-    // The entries of the queues fill the rest. Each starts with the length of its topic.
+    // The rest consists of the queue entries. Each entry starts with the length of the topic name.
     while let Some(topic_len) = take(2) {
         let topic = take(usize::from(u16::from_be_bytes(topic_len.try_into().ok()?)))?;
         let topic = std::str::from_utf8(topic).ok()?.to_owned();

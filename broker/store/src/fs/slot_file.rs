@@ -151,13 +151,17 @@ impl DoubleBufferedFile {
         }))
     }
 
-    /// Replaces the content. It is durable when the function returns. After an error, the next
-    /// process may read the old or the new content.
+    /// Replaces the file's content. The new content is durable when the function returns. After an
+    /// error, the next process that opens the file may read either the old or the new content.
     ///
-    /// Normally this overwrites the older slot. The first save of a process replaces the whole file
-    /// instead: the newer slot may exist only in the page cache, and the older slot would then be
-    /// the only valid one on disk. The file is also replaced if the content does not fit into a
-    /// slot. If the disk is too full for a new file, the save uses the slots as they are on disk.
+    /// The file has two slots, and a save normally overwrites the slot with the older content. In
+    /// two cases, the save replaces the whole file instead:
+    /// - The content does not fit into a slot.
+    /// - This is the first save of the process. The newer slot may then exist only in the page
+    ///   cache, so the older slot may be the only valid slot on disk.
+    ///
+    /// If the disk is too full for a new file, the save falls back to overwriting a slot of the
+    /// existing file.
     ///
     /// # Errors
     ///
@@ -168,13 +172,14 @@ impl DoubleBufferedFile {
             return self.save_in_place(content);
         }
 
-        // Build a new file with the content in its first slot. Write the zeros of both slots
-        // instead of leaving a hole, so that later saves need no new disk space.
-        let mut bytes = encode(1, content);
+        // Build a new file with the content in its first slot. Fill the rest of both slots with
+        // zeros instead of leaving a sparse file, so that later saves need no new disk space.
+        let first_save_number = 1;
+        let mut bytes = encode(first_save_number, content);
         bytes.resize(2 * bytes.len().next_multiple_of(SLOT), 0);
 
-        // Drop the handle first, because `replace_file` can fail after it has replaced the file
-        // that the handle refers to.
+        // Drop the handle first. `replace_file` can fail after it has already replaced the file,
+        // and the handle would then refer to the deleted old file.
         self.handle = None;
         match replace_file(&self.path, &bytes) {
             Err(e) if e.kind() == io::ErrorKind::StorageFull => {

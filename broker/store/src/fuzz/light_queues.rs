@@ -8,11 +8,14 @@ use crate::consume_queue::CqUnit;
 use crate::consume_queue::light::LightQueueIndex;
 use crate::fs::disk::RealDisk;
 
-/// Opens an index of light queues from arbitrary entries, uses it, and checks that it opens again.
+/// Fuzz target: builds the files of a light queue index from arbitrary entries, opens and uses the
+/// index, and checks that the index can be opened again.
 ///
-/// The first byte of the input selects how many of the entries go into the table; the others go
-/// into the journal. Each entry is given as a length byte and its content. This function adds the
-/// two lengths and the CRC that the real format requires.
+/// The index is stored in two parts, a table and a journal. The first byte of the input selects how
+/// many entries go into the table; the other entries go into the journal.
+///
+/// In the input, each entry is a length byte followed by the content. In the files, an entry is its
+/// length, its content, its length again, and a CRC.
 pub fn light_queues(bytes: &[u8]) {
     let Some((&table_entry_count, mut rest)) = bytes.split_first() else {
         return;
@@ -23,6 +26,7 @@ pub fn light_queues(bytes: &[u8]) {
         .split_first()
         .and_then(|(&length, rest)| rest.split_at_checked(length.into()))
     {
+        // The stored length includes the two 2-byte lengths and the 4-byte CRC.
         let length = (content.len() as u16 + 8).to_be_bytes();
         entries.push(with_crc(&[&length, content, &length].concat()));
         rest = after;
@@ -39,29 +43,44 @@ pub fn light_queues(bytes: &[u8]) {
         write(&dir.join("table"), &table.concat());
     }
 
-    let open = || LightQueueIndex::open(dir.clone(), SEGMENT, Arc::new(RealDisk), true);
+    let includes_all_lmq = true;
+    let open = || LightQueueIndex::open(dir.clone(), SEGMENT, Arc::new(RealDisk), includes_all_lmq);
     let index = open().unwrap_or_else(|e| panic!("a damaged index is rebuilt: {e}"));
 
-    // Read both ends of each queue, and add a unit to it.
-    let covered = index.covered();
+    // Read both ends of each queue, and add a unit to the queue.
+    const MAX_QUEUES: usize = 16;
+    const MAX_UNITS: usize = 7;
+    let indexed_log_end = index.covered();
+    let store_timestamp = 1;
     let unit = CqUnit {
-        phy_offset: covered as i64,
+        phy_offset: indexed_log_end as i64,
         size: 100,
         tags_code: 0,
     };
-    for parent in index.parents() {
-        for (queue, offsets) in index.page(&parent, 0, 16).0 {
+    for parent_topic in index.parents() {
+        let (first_page, _next_cursor) = index.page(&parent_topic, 0, MAX_QUEUES);
+        for (queue, offsets) in first_page {
             for offset in [offsets.min_offset, offsets.max_offset - 1] {
                 let mut units = Vec::new();
-                let _ = index.units(&queue, offset, 7, &mut units);
-                assert!(units.len() <= 7);
+                let _ = index.units(&queue, offset, MAX_UNITS, &mut units);
+                assert!(units.len() <= MAX_UNITS);
             }
-            index.push(&queue, index.get(&queue).max_offset(), unit, 1);
+            index.push(
+                &queue,
+                index.get(&queue).max_offset(),
+                unit,
+                store_timestamp,
+            );
         }
     }
 
-    let _ = (index.write(), index.expire(covered / 4));
-    let _ = index.truncate_to(covered / 2, covered / 4);
+    // Expire the first quarter of the log, and truncate its second half. These steps may fail, but
+    // must not panic.
+    let log_start = indexed_log_end / 4;
+    let _ = index.write();
+    let _ = index.expire(log_start);
+    let _ = index.truncate_to(indexed_log_end / 2, log_start);
+
     drop(index);
     open().unwrap_or_else(|e| panic!("{e}"));
 }

@@ -30,26 +30,27 @@ fn split_steps(bytes: &[u8]) -> Option<(&[[u8; STEP]], &[u8])> {
     Some((steps.as_chunks().0, rest))
 }
 
-/// Writes a log with one entry for each step into `dir`, and returns its bytes. `header` encodes
-/// the entries' headers.
+/// Writes a Raft log into `dir`, with one entry for each item of `steps`, and returns the log's
+/// bytes. `encode_header` encodes the header of an entry.
 ///
-/// A step consists of the length of the message in units of four bytes, the kind of damage to apply
-/// to the entry, and a value for that damage.
+/// A step has three parts: the length of the entry's message in units of four bytes, the kind of
+/// damage to apply to the entry, and a 64-bit value for that damage.
 fn write_log(
     dir: &Path,
     steps: &[[u8; STEP]],
-    header: fn(&RaftFrameHeader) -> [u8; FRAME_HEADER],
+    encode_header: fn(&RaftFrameHeader) -> [u8; FRAME_HEADER],
 ) -> Vec<u8> {
     let mut log = Vec::new();
     let mut index = 0u64;
     let mut term = 1;
 
-    for &[length, change, ref value @ ..] in steps {
+    for &[length, damage_kind, ref damage_value @ ..] in steps {
         let message = vec![1; 4 * usize::from(length)];
-        let value = u64::from_be_bytes(*value);
+        let damage_value = u64::from_be_bytes(*damage_value);
         let frame_len = FRAME_HEADER + encoded_record(0, 0, &message).len();
 
-        // Start a new file if the entry does not fit into this one.
+        // If the entry does not fit into the current segment, pad that segment and start the next
+        // one.
         let remaining = SEGMENT - log.len() as u64 % SEGMENT;
         if frame_len as u64 + END_FILE_MIN_BLANK > remaining {
             log.extend(record::blank(remaining));
@@ -66,25 +67,27 @@ fn write_log(
             crc: 0,
         };
 
-        // Damage the entry: changes 1 to 5 set a field of the header, and 6 overwrites a byte of
-        // the body, all with valid checksums. Change 7 overwrites a byte of the encoded header, and
-        // so breaks its checksum. Any other number changes nothing.
-        let byte_index = (value >> 8) as usize;
-        let byte = value as u8;
-        let body_at = byte_index % body.len();
-        match change {
-            1 => frame.index = value,
-            2 => frame.term = value,
-            3 => frame.phy_offset = value,
-            4 => frame.frame_len = (value as u32).max(FRAME_HEADER as u32),
-            5 => frame.kind = value as u32,
-            6 => body[body_at] = byte,
+        // Damage the entry according to `damage_kind`:
+        // - 1 to 5 set a field of the header, and the checksums stay valid;
+        // - 6 overwrites a byte of the body, and the checksums stay valid;
+        // - 7 overwrites a byte of the encoded header, which breaks the header's checksum;
+        // - any other kind leaves the entry intact.
+        let byte_index = (damage_value >> 8) as usize;
+        let byte = damage_value as u8;
+        let body_index = byte_index % body.len();
+        match damage_kind {
+            1 => frame.index = damage_value,
+            2 => frame.term = damage_value,
+            3 => frame.phy_offset = damage_value,
+            4 => frame.frame_len = (damage_value as u32).max(FRAME_HEADER as u32),
+            5 => frame.kind = damage_value as u32,
+            6 => body[body_index] = byte,
             _ => {}
         }
 
         frame.crc = crc32fast::hash(&body);
-        let mut header_bytes = header(&frame);
-        if change == 7 {
+        let mut header_bytes = encode_header(&frame);
+        if damage_kind == 7 {
             header_bytes[byte_index % FRAME_HEADER] = byte;
         }
 
@@ -93,6 +96,7 @@ fn write_log(
         (index, term) = (frame.index, frame.term);
     }
 
+    // Split the log into segment files, each named after its base offset.
     for (base, file) in (0..)
         .step_by(SEGMENT as usize)
         .zip(log.chunks(SEGMENT as usize))

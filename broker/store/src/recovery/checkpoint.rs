@@ -220,9 +220,11 @@ pub(crate) struct StoreCheckpointFiles {
 }
 
 impl StoreCheckpointFiles {
-    /// Opens or creates both files, and returns them with the checkpoint and the saved offsets that
-    /// they contain. The offsets are `None` if they are missing or damaged, or were saved with
-    /// another checkpoint.
+    /// Opens or creates the files `checkpoint` and `offsets`. Returns the open files, the
+    /// checkpoint from the first file, and the saved offsets from the second file.
+    ///
+    /// The saved offsets are `None` if they are missing or damaged, or if they were saved together
+    /// with a different checkpoint.
     pub(crate) fn open(
         root: &Path,
     ) -> Result<(Self, StoreCheckpoint, Option<CrashRecoveryCheckpoint>), StoreError> {
@@ -241,32 +243,32 @@ impl StoreCheckpointFiles {
             crash_recovery_checkpoint: open("offsets")?,
         };
 
-        let path = root.join("checkpoint");
+        let checkpoint_path = root.join("checkpoint");
 
         // A new, empty file gives a checkpoint of zeros.
         let mut checkpoint_bytes = [0; CHECKPOINT_FIELDS];
         read_full_at(&files.checkpoint, &mut checkpoint_bytes, 0)
-            .map_err(|e| StoreError::io("read", &path, e))?;
+            .map_err(|e| StoreError::io("read", &checkpoint_path, e))?;
 
-        // Give the file the length that it has in Apache's broker.
+        // Extend the file `checkpoint` to the length that it has in Apache's broker.
         let length = files
             .checkpoint
             .metadata()
-            .map_err(|e| StoreError::io("look at", &path, e))?
+            .map_err(|e| StoreError::io("look at", &checkpoint_path, e))?
             .len();
         if length < CHECKPOINT_LEN {
             files
                 .checkpoint
                 .set_len(CHECKPOINT_LEN)
-                .map_err(|e| StoreError::io("extend", &path, e))?;
+                .map_err(|e| StoreError::io("extend", &checkpoint_path, e))?;
         }
         let checkpoint = StoreCheckpoint::decode(&checkpoint_bytes);
 
         let mut offsets_bytes = [0; OFFSETS_LEN];
         read_full_at(&files.crash_recovery_checkpoint, &mut offsets_bytes, 0)
             .map_err(|e| StoreError::io("read", root.join("offsets"), e))?;
-        let offsets =
-            CrashRecoveryCheckpoint::decode(&offsets_bytes).filter(|o| o.checkpoint == checkpoint);
+        let offsets = CrashRecoveryCheckpoint::decode(&offsets_bytes)
+            .filter(|saved| saved.checkpoint == checkpoint);
         Ok((files, checkpoint, offsets))
     }
 

@@ -15,8 +15,9 @@ pub(crate) const CONVERTING: &str = "converting";
 /// (`DLedgerMmapFileStore.MAGIC_1`).
 pub(crate) const JAVA_ENTRY_MAGIC: i32 = 1;
 
-/// Rejects a store that is only partly converted, has unsupported queues or metadata, or holds the
-/// log of a Java DLedger group.
+/// Rejects a store that this broker cannot read. That is the case if a conversion of the store has
+/// not finished, if its queues or metadata have an unsupported format, or if it holds the log of a
+/// Java DLedger group.
 pub(crate) fn check_supported_format(config: &StoreConfig) -> Result<(), StoreError> {
     let root = &config.root;
     if root.join(CONVERTING).exists() {
@@ -38,19 +39,19 @@ pub(crate) fn check_supported_format(config: &StoreConfig) -> Result<(), StoreEr
     // The Java broker keeps the log of a DLedger member in `dledger-<id>/data`.
     for entry in fs::read_dir(root).map_err(|e| StoreError::io("list", root, e))? {
         let entry = entry.map_err(|e| StoreError::io("list", root, e))?;
-        let is_member = entry.file_name().to_string_lossy().starts_with("dledger-");
-        if is_member && has_entries(&entry.path().join("data"))? {
+        let is_member_dir = entry.file_name().to_string_lossy().starts_with("dledger-");
+        if is_member_dir && has_entries(&entry.path().join("data"))? {
             return Err(java_log_error(&entry.path()));
         }
     }
 
-    // With storePathDLedgerCommitLog, the Java broker's files are in the directory that this broker
-    // uses for its log, so only their content tells them apart.
+    // With `storePathDLedgerCommitLog`, the Java broker's log can also be in this broker's own log
+    // directory. There, only the content of the first file shows which broker wrote the log.
     let log_dir = config.commit_log_dir();
-    let files = numbered_files(&log_dir).map_err(|e| StoreError::io("list", &log_dir, e))?;
+    let base_offsets = numbered_files(&log_dir).map_err(|e| StoreError::io("list", &log_dir, e))?;
     if config.raft_log.is_some()
-        && let Some(first_base) = files.first()
-        && begins_java_entry(&log_dir.join(file_name(*first_base)))?
+        && let Some(first_base_offset) = base_offsets.first()
+        && begins_java_entry(&log_dir.join(file_name(*first_base_offset)))?
     {
         return Err(java_log_error(&log_dir));
     }
@@ -60,7 +61,8 @@ pub(crate) fn check_supported_format(config: &StoreConfig) -> Result<(), StoreEr
 /// Rejects a store that has data in a format that this broker does not read: queues, metadata or
 /// pop state in RocksDB, batch consume queues, or the compaction log of a Java broker.
 pub(crate) fn check_supported_tables(root: &Path) -> Result<(), StoreError> {
-    // A RocksDB database is recognized by its file `CURRENT`.
+    // These paths exist only in a RocksDB store. `CURRENT` is a file that every RocksDB database
+    // has.
     let rocksdb_paths = [
         "consumequeue_r",
         "consumequeue/CURRENT",
@@ -79,6 +81,7 @@ pub(crate) fn check_supported_tables(root: &Path) -> Result<(), StoreError> {
         )));
     }
 
+    // The Java broker can also keep the state of pop consumers in a RocksDB database.
     let pop_state_dir = root.join("kvStore");
     if pop_state_dir.join("CURRENT").exists() {
         return Err(StoreError::Unsupported(format!(
@@ -115,10 +118,12 @@ pub(crate) fn begins_java_entry(path: &Path) -> Result<bool, StoreError> {
     Ok(i32::from_be_bytes(magic) == JAVA_ENTRY_MAGIC)
 }
 
-/// Refuses a store whose log this broker would overlook, because the log was written with the other
-/// value of `enableDLegerCommitLog`, or by a dledger member with another log directory. A plain log
-/// is in `commitlog` and a member's log in `dledger-<id>`, so the old messages would silently be
-/// missing.
+/// Rejects a store that contains a log which this broker would overlook, so that its messages would
+/// silently be missing.
+///
+/// A plain broker keeps its log in `commitlog`, and a member of a dledger group in `dledger-<id>`.
+/// A log is therefore overlooked if `enableDLegerCommitLog` has been switched, or if a member's log
+/// directory has changed.
 pub(crate) fn check_dledger_mode(config: &StoreConfig) -> Result<(), StoreError> {
     let list_error = |path: &Path, e| StoreError::io("list", path, e);
     let has_log_files = |dir: &Path| -> Result<bool, StoreError> {
@@ -126,7 +131,8 @@ pub(crate) fn check_dledger_mode(config: &StoreConfig) -> Result<(), StoreError>
         Ok(!files.is_empty())
     };
 
-    if config.raft_log.is_some() {
+    let is_dledger_member = config.raft_log.is_some();
+    if is_dledger_member {
         let plain_log_dir = config.root.join("commitlog");
         if has_log_files(&plain_log_dir)? {
             return Err(StoreError::Unsupported(format!(
@@ -136,14 +142,14 @@ pub(crate) fn check_dledger_mode(config: &StoreConfig) -> Result<(), StoreError>
             )));
         }
 
-        // A member that finds its own log overlooks nothing.
+        // If the member's configured log directory has a log, the configuration is right.
         if has_log_files(&config.commit_log_dir())? {
             return Ok(());
         }
     }
 
-    // This broker is either no dledger member, or a member whose own log is empty. In both cases it
-    // would ignore a member's log that the store contains.
+    // This broker is either a plain broker, or a dledger member whose own log is empty. In both
+    // cases, a log in any `dledger-<id>` directory would be overlooked.
     for entry in fs::read_dir(&config.root).map_err(|e| list_error(&config.root, e))? {
         let entry = entry.map_err(|e| list_error(&config.root, e))?;
         let path = entry.path();
@@ -152,7 +158,7 @@ pub(crate) fn check_dledger_mode(config: &StoreConfig) -> Result<(), StoreError>
             .to_str()
             .is_some_and(|name| name.starts_with("dledger-"));
         if has_member_name && path.is_dir() && has_log_files(&path)? {
-            if config.raft_log.is_some() {
+            if is_dledger_member {
                 return Err(StoreError::Unsupported(format!(
                     "{} contains a log, but this member would begin an empty one in {}: \
                      correct dLegerSelfId, or remove storePathDLedgerCommitLog",

@@ -74,9 +74,11 @@ pub(crate) fn check_log_exists(config: &StoreConfig) -> Result<(), StoreError> {
     )))
 }
 
-/// Whether the log has lost all its content: its directory has no log files, or only blank ones
-/// although the saved offsets say that records in them were synced. A file is *blank* if it begins
-/// with zeros instead of a record.
+/// Whether the log has lost all its content. A file is *blank* if it begins with zeros instead of a
+/// record. The content is lost in two cases:
+///
+/// - The log directory has no log files.
+/// - All log files are blank, although the saved offsets say that records in them were synced.
 fn is_log_empty(root: &Path, log_dir: &Path) -> Result<bool, StoreError> {
     let list_error = |e| StoreError::io("list", log_dir, e);
 
@@ -99,8 +101,9 @@ fn is_log_empty(root: &Path, log_dir: &Path) -> Result<bool, StoreError> {
         return Ok(true);
     };
 
-    // A power cut leaves blank files, too, but only if nothing in them was synced. So blank files
-    // prove a loss only if the saved offsets report a synced position past their start.
+    // A power cut can also leave a file blank, but only if nothing in the file was synced. So blank
+    // files prove a loss only if the saved offsets report a synced position past the start of the
+    // first file.
     let CheckpointReadResult::Valid(saved_offsets) = CrashRecoveryCheckpoint::read(root)? else {
         return Ok(false);
     };
@@ -108,14 +111,14 @@ fn is_log_empty(root: &Path, log_dir: &Path) -> Result<bool, StoreError> {
         return Ok(false);
     }
 
-    // The files may only look blank because their first block is damaged. Such a log still has its
-    // last record, so look there, too.
-    let last_record = saved_offsets.last_record_phy_offset;
+    // The files may only look blank because their first block is damaged. In that case the last
+    // record still exists, so check whether its position is blank, too.
+    let last_record_position = saved_offsets.last_record_phy_offset;
     match blank_files
         .iter()
-        .find(|(range, _)| range.contains(&last_record))
+        .find(|(range, _)| range.contains(&last_record_position))
     {
-        Some((range, path)) => is_blank_at(path, last_record - range.start),
+        Some((range, path)) => is_blank_at(path, last_record_position - range.start),
         None => Ok(true),
     }
 }

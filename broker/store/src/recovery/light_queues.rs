@@ -9,27 +9,31 @@ use crate::config::StoreConfig;
 use crate::consume_queue::{ConsumeQueueStore, CqUnit};
 use crate::error::StoreError;
 
-/// Makes the index of the light queues end at `position`, where the replay for all queues begins:
-/// removes later entries, and reads missing earlier ones from the log. `may_be_foreign_log` says
-/// whether another broker may have written the log.
+/// Makes the index of the light queues end at `replay_start`, the log position from which recovery
+/// replays the records for all queues. Index entries past that position are removed. Missing
+/// entries before it are rebuilt from the log.
+///
+/// `may_be_foreign_log` says whether Apache's broker may have written the log.
 pub(super) fn catch_up(
     log: &CommitLogSegments,
     queues: &ConsumeQueueStore,
     config: &StoreConfig,
-    position: u64,
+    replay_start: u64,
     may_be_foreign_log: bool,
 ) -> Result<(), StoreError> {
     let light_index = &queues.light_queue_index;
     let log_start = log.min_offset();
 
-    // If the log cannot contain records of light queues, the index is complete without a scan.
+    // Apache's broker keeps light queues in ordinary queue files. This broker uses the index
+    // instead.
     let has_apache_files = !queues.light_queues_with_files().is_empty();
-    // Apache's broker can also keep light queues in RocksDB, which leaves no queue files, so any
-    // foreign log may have light queues.
+    // Apache's broker can also keep light queues in RocksDB, which leaves no queue files. So with
+    // `enableLmq`, any foreign log may have light queues.
     let may_have_light_queues =
         light_index.has_files() || has_apache_files || (may_be_foreign_log && config.enable_lmq);
     if !may_have_light_queues {
-        light_index.cover(position);
+        // There is nothing to index, so mark the index as complete without scanning the log.
+        light_index.cover(replay_start);
         return Ok(());
     }
 
@@ -40,23 +44,25 @@ pub(super) fn catch_up(
         light_index.cover(log_start);
     }
 
-    // Cut off an index that reaches past `position`, or extend one that ends before it.
-    let scan_start = light_index.covered().min(position).max(log_start);
+    // Cut off any index entries past the start of the replay. If the index ends earlier, scan the
+    // log from the end of the index.
+    let scan_start = light_index.covered().min(replay_start).max(log_start);
     light_index.truncate_to(scan_start, log_start)?;
-    if scan_start < position {
+    if scan_start < replay_start {
         tracing::info!(
             from = scan_start,
-            to = position,
+            to = replay_start,
             "reading the log for the light queues"
         );
     }
-    scan(log, scan_start, position, |_, record, _| {
+    scan(log, scan_start, replay_start, |_, record, _| {
         dispatch(queues, record, config)
     })?;
     Ok(())
 }
 
-/// Adds a record to its light queues. If the record is a removal, removes the queues that it names.
+/// Adds a record to the index of each of its light queues. A special kind of record, a removal,
+/// instead removes the queues that it names.
 pub(super) fn dispatch(
     queues: &ConsumeQueueStore,
     record: &StoredRecord<'_>,
@@ -66,14 +72,14 @@ pub(super) fn dispatch(
 
     // The record's properties name its light queues. A record that was sent directly to a light
     // queue also belongs to the queue that its topic names.
-    let mut queue_offsets = lmq::lmq_offsets(record);
-    if light_index.owns(record.topic)
+    let mut queue_names_and_offsets = lmq::lmq_offsets(record);
+    let is_sent_to_light_queue = light_index.owns(record.topic)
         && record.queue_id == 0
-        && record::enters_queue(record.sys_flag)
-    {
-        queue_offsets.insert(0, (record.topic.to_owned(), record.queue_offset));
+        && record::enters_queue(record.sys_flag);
+    if is_sent_to_light_queue {
+        queue_names_and_offsets.insert(0, (record.topic.to_owned(), record.queue_offset));
     }
-    if queue_offsets.is_empty() {
+    if queue_names_and_offsets.is_empty() {
         return Ok(());
     }
 
@@ -82,11 +88,13 @@ pub(super) fn dispatch(
         size: record.size as i32,
         tags_code: record.tags_code(&config.delay_levels_ms),
     };
-    for (queue, offset) in queue_offsets
+    for (queue_name, offset) in queue_names_and_offsets
         .iter()
-        .filter(|(queue, _)| light_index.owns(queue))
+        .filter(|(queue_name, _)| light_index.owns(queue_name))
     {
-        light_index.push(queue, *offset, unit, record.store_timestamp);
+        light_index.push(queue_name, *offset, unit, record.store_timestamp);
     }
+
+    // Write the index if many entries are in memory. On a full disk, they simply stay in memory.
     ignore_disk_full(light_index.write_if_large())
 }

@@ -106,8 +106,9 @@ impl MessageStore {
         }
     }
 
-    /// Checks the messages against the size limits, encodes them and adds them to `encoded`. The
-    /// records are not returned by value, because they are large and would be copied.
+    /// Checks the messages against the size limits, and pushes a record for each message onto
+    /// `encoded`. An output parameter is used because the records are large, and returning them
+    /// would copy them.
     pub(crate) fn encode<'a>(
         &self,
         messages: &[PutMessage<'a>],
@@ -147,17 +148,19 @@ impl MessageStore {
                 });
             }
 
-            // Find the light queues that the record also enters. Lite topics have light queues even
-            // without `enableLmq`. In a batch, count the records for each light queue, because
-            // later records get their offsets after the earlier ones.
+            // Find the light queues to which the record is dispatched in addition to its own queue.
+            // A message for a lite topic has a light queue even without `enableLmq`.
             let is_lite = || message.properties.starts_with(LITE_PROPERTIES_PREFIX);
             if (self.config.enable_lmq || is_lite()) && record.in_consume_queue {
+                // In a batch, a record's offset in a light queue depends on how many earlier records of the
+                // batch go to the same light queue, so those records are counted.
+                let batch_counts = (messages.len() > 1).then_some(&mut light_queue_counts);
                 record.lmq_dispatch = RecordLmqDispatchPlan::from_properties(
                     &self.queues,
                     self.config.max_light_queues,
                     topic,
                     message.properties,
-                    (messages.len() > 1).then_some(&mut light_queue_counts),
+                    batch_counts,
                 )?;
             }
             encoded.push(record);
@@ -205,9 +208,12 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Appends messages to the ring, all or none. `encoded` holds the record that [`Self::encode`]
-    /// made for each of `messages`, in the same order. `admit` is called under the append lock, and
-    /// can still reject the batch by returning an error.
+    /// Appends messages to the ring, the in-memory buffer for the end of the log (`tail_cache`).
+    /// Either all messages are appended, or none.
+    ///
+    /// `encoded` holds the record that [`Self::encode`] made for each of `messages`, in the same
+    /// order. `admit` is called under the append lock, and can still reject the batch by returning
+    /// an error.
     pub(crate) fn append_encoded(
         &self,
         messages: &[PutMessage<'_>],
@@ -220,8 +226,8 @@ impl MessageStore {
         let mut guard = self.append_state.lock();
         let state = &mut *guard;
 
-        // A record's offsets in its light queues become properties of the record and change its
-        // size, so they must be assigned before the sizes are summed.
+        // A record's offsets in its light queues are stored in its properties, and so change its
+        // size. Assign these offsets before summing the sizes.
         for record in encoded
             .iter_mut()
             .filter(|record| record.lmq_dispatch.is_some())
@@ -230,7 +236,7 @@ impl MessageStore {
         }
         let (total_bytes, max_padding) = self.required_space(encoded)?;
 
-        // Everything that can reject the batch comes before the first change to the ring.
+        // Run every check that can reject the batch before the ring is changed.
         if state.accepts_appends_only_as_leader && state.leader_term.is_none() {
             return Err(PutError::NotLeader);
         }
@@ -250,14 +256,15 @@ impl MessageStore {
             total_bytes + max_padding,
         )?;
 
-        // The hook of a Raft log is the last check, because the append must not fail once the hook
-        // has accepted the entry.
-        if let (Some(frames), Some(term)) = (&self.raft_frame_index, state.leader_term) {
-            self.run_frame_append_hook(frames, state, term, total_bytes)?;
+        // In a Raft log, a hook can still reject the new entry. The hook is the last check, because
+        // the append must not fail once the hook has accepted the entry.
+        if let (Some(frame_index), Some(term)) = (&self.raft_frame_index, state.leader_term) {
+            self.run_frame_append_hook(frame_index, state, term, total_bytes)?;
         }
 
-        // Copy the records into the ring. In a Raft log, they are first collected in `frame_body`,
-        // and then enter the ring as one frame, which must not span two segments.
+        // Copy the records into the ring. In a Raft log, the records are first collected in
+        // `frame_body`, and then enter the ring as one frame. A frame must not span two segments,
+        // so `roll` starts a new segment if the frame does not fit.
         let store_timestamp = self.next_store_timestamp(state);
         let mut frame_body = std::mem::take(&mut state.raft_frame_buffer);
         if is_raft_log {
@@ -273,22 +280,28 @@ impl MessageStore {
                 &mut frame_body,
             ));
         }
-        if let (Some(frames), Some(term)) = (&self.raft_frame_index, state.leader_term) {
-            self.push_frame(frames, state, term, RaftFrameHeader::RECORDS, &frame_body);
+        if let (Some(frame_index), Some(term)) = (&self.raft_frame_index, state.leader_term) {
+            self.push_frame(
+                frame_index,
+                state,
+                term,
+                RaftFrameHeader::RECORDS,
+                &frame_body,
+            );
         }
 
-        // If one of the queues is being compacted, tell the compaction which keys now have a newer
-        // record.
+        // A queue is `WATCHED` while it is being compacted. Tell the compaction which keys now have
+        // a newer record.
         if queue_flags & WATCHED != 0 {
             self.mark_superseded_keys(messages);
         }
 
-        // Keep the buffer for the next append.
+        // Keep the allocation of `frame_body` for the next append.
         frame_body.clear();
         frame_body.shrink_to(MAX_RETAINED_FRAME_BYTES);
         state.raft_frame_buffer = frame_body;
 
-        // Publish the new end of the log, so that the writer sees the records.
+        // Publish the new end of the log, so that the thread that writes the log sees the records.
         let end_phy_offset = state.tail_cache_writer.next_phy_offset;
         self.appended_offset
             .store(end_phy_offset, Ordering::Release);
@@ -357,8 +370,11 @@ impl MessageStore {
         state.last_store_timestamp
     }
 
-    /// Assigns a record its offsets and queues it for dispatch. Its bytes go into the ring or, in a
-    /// Raft log, into `frame_body`.
+    /// Assigns a record its offsets, writes its bytes, and queues the record for dispatch.
+    ///
+    /// The bytes are written to the ring, the in-memory buffer for the end of the log
+    /// (`tail_cache`). In a Raft log they are written to `frame_body` instead, which the caller
+    /// later copies to the ring as one frame.
     #[inline]
     fn push_record(
         &self,
@@ -368,9 +384,9 @@ impl MessageStore {
         store_timestamp: i64,
         frame_body: &mut Vec<u8>,
     ) -> AppendedRecord {
-        // In a Raft log, the record follows the frame's header and the earlier records of the
-        // batch, none of which are in the ring yet. In a plain log, the record may have to start a
-        // new segment.
+        // In a Raft log, the frame's header and the earlier records of the batch precede this
+        // record. They are not in the ring yet, so their size is added. In a plain log, first start
+        // a new segment if the record does not fit into the current segment.
         let is_raft_log = self.is_raft_log();
         let phy_offset = if is_raft_log {
             state.tail_cache_writer.next_phy_offset + (FRAME_HEADER + frame_body.len()) as u64
@@ -394,8 +410,7 @@ impl MessageStore {
             });
         }
 
-        // Queue the record for dispatch: once for its own queue and the index, and once more for
-        // each of its light queues.
+        // Queue the record for dispatch to its own consume queue and to the key index.
         let size = record.size as u32;
         let mut index_key_hashes = SmallVec::new();
         if self.index.is_some() && record.needs_key_index {
@@ -414,6 +429,8 @@ impl MessageStore {
             in_consume_queue: record.in_consume_queue,
             index_key_hashes,
         });
+
+        // Queue the record once more for each of its light queues.
         if let Some(plan) = &record.lmq_dispatch {
             assign_lmq_offsets(state, plan);
         }

@@ -81,36 +81,37 @@ impl MessageStore {
         }
     }
 
-    /// Syncs everything that is written so far. If this fails, the store fails permanently, because
-    /// the kernel may have lost the data.
+    /// Syncs everything that is written to the log so far. If the sync fails, the store is poisoned
+    /// (it fails permanently), because the kernel may have lost the data.
     pub(super) fn flush_to_disk(&self) {
         let flush_guard = self.flush_lock.lock();
-        let target_timestamp = self.last_written_store_timestamp.load(Ordering::Acquire);
-        let target = self.written_offset();
+        let written_timestamp = self.last_written_store_timestamp.load(Ordering::Acquire);
+        let written_end = self.written_offset();
 
         // Sync each segment that has unsynced data.
         let mut position = self.flushed_offset();
-        while position < target {
+        while position < written_end {
             let Some(segment) = self.log.at(position) else {
                 // Retention deleted this segment.
                 position = self.log.min_offset().max(position + 1);
                 continue;
             };
 
-            // A write of the previous process may have failed unnoticed, and a sync alone would not
-            // repeat it. So write that process's unsynced data again first.
-            let inherited_end = self
+            // The previous run of the broker may have left unsynced data in the page cache. If the
+            // kernel has already failed to write that data to disk, a sync alone would not try
+            // again. So write that data again first.
+            let previous_run_end = self
                 .previous_run_end_phy_offset
                 .load(Ordering::Relaxed)
                 .min(segment.end());
-            let rewrite_result = if position < inherited_end {
-                self.log.rewrite(&segment, position, inherited_end)
+            let rewrite_result = if position < previous_run_end {
+                self.log.rewrite(&segment, position, previous_run_end)
             } else {
                 Ok(())
             };
             if let Err(e) = rewrite_result.and_then(|()| self.log.sync(&segment)) {
-                // Release the lock first, because `poison` calls the listeners, which may shut the
-                // store down.
+                // Release the flush lock first, because `poison` calls the store's listeners, which
+                // may shut the store down.
                 drop(flush_guard);
                 self.poison(format!("fdatasync {}: {e}", segment.path.display()));
                 return;
@@ -118,11 +119,11 @@ impl MessageStore {
             position = segment.end();
         }
 
-        // Everything up to `target` is on disk now.
+        // Everything up to `written_end` is on disk now.
         self.last_flushed_store_timestamp
-            .store(target_timestamp, Ordering::Release);
-        self.flushed_offset.fetch_max(target, Ordering::AcqRel);
-        self.flush_state_file.record_sync(target);
+            .store(written_timestamp, Ordering::Release);
+        self.flushed_offset.fetch_max(written_end, Ordering::AcqRel);
+        self.flush_state_file.record_sync(written_end);
         self.debug_check();
         drop(flush_guard);
 
@@ -183,15 +184,16 @@ impl MessageStore {
         self.save_offsets(true)
     }
 
-    /// Writes the queues to their files, then saves the offsets from which recovery starts. If a
-    /// sync is due, or if `force_sync` is set, also writes the index and the table of queues, and
-    /// syncs everything.
+    /// Writes the consume queues to their files, and then saves the recovery checkpoint, which
+    /// holds the log offsets from which recovery starts.
+    ///
+    /// If a sync is due, or if `force_sync` is set, also writes the index and the queue table, and
+    /// syncs all these files. The queue table lists where each consume queue ends.
     pub(super) fn save_offsets(&self, force_sync: bool) -> Result<(), StoreError> {
         let mut checkpoint_writer = self.checkpoint.lock();
 
-        // A sync also writes the table of queues, which lists where each queue ends. Read these
-        // ends before the dispatch progress, so that the table includes no unit past the saved
-        // offsets.
+        // Read the ends of the queues for the queue table before reading the dispatch progress.
+        // That way, the table lists no queue unit beyond the offsets in the checkpoint.
         let is_sync_due = self.is_queue_sync_due(&checkpoint_writer) || force_sync;
         let table_snapshot = is_sync_due.then(|| (self.confirm_offset(), self.queues.ends()));
         let progress = self.dispatch_progress();
@@ -199,10 +201,10 @@ impl MessageStore {
         self.queues.write_dirty(self.tail_cache.min_offset())?;
         self.update_index(&mut checkpoint_writer, progress.phy_offset, is_sync_due)?;
 
-        // Stop here if the saved offsets are still current and nothing has to be synced.
-        let saved_offsets = &checkpoint_writer.recovery_checkpoint;
-        let has_changed = progress.phy_offset != saved_offsets.dispatched_phy_offset
-            || saved_offsets.queue_count != self.queues.count_on_disk() as u64;
+        // Stop here if the checkpoint is still current and nothing has to be synced.
+        let saved_checkpoint = &checkpoint_writer.recovery_checkpoint;
+        let has_changed = progress.phy_offset != saved_checkpoint.dispatched_phy_offset
+            || saved_checkpoint.queue_count != self.queues.count_on_disk() as u64;
         let has_unsynced_records =
             progress.phy_offset > checkpoint_writer.dispatch_synced_phy_offset;
         let must_sync = force_sync || (is_sync_due && has_unsynced_records);
@@ -210,12 +212,12 @@ impl MessageStore {
             return Ok(());
         }
 
-        // Sync queues and index. Build the table first, so that it lists only units and index files
-        // that this sync includes.
-        let mut new_table = None;
-        if must_sync && let Some((table_end, queue_ends)) = table_snapshot {
+        // Sync the queues and the index. Build the queue table first, so that it lists only units
+        // and index files that this sync includes.
+        let mut new_queue_table = None;
+        if must_sync && let Some((confirm_offset_of_table, queue_ends)) = table_snapshot {
             let index_files = self.index.as_ref().map(IndexService::names);
-            new_table = Some(queue_table::QueueTable {
+            new_queue_table = Some(queue_table::QueueTable {
                 queues: self.queues.durable_ranges(&queue_ends),
                 index_file_names: index_files.unwrap_or_default(),
             });
@@ -228,26 +230,26 @@ impl MessageStore {
             checkpoint_writer.dispatch_synced_phy_offset = progress.phy_offset;
             checkpoint_writer
                 .recovery_checkpoint
-                .queue_manifest_end_phy_offset = table_end;
+                .queue_manifest_end_phy_offset = confirm_offset_of_table;
         }
 
-        // Save the checkpoint and the offsets. After a sync, also write the table and sync these
-        // files.
+        // Save the checkpoint. If the queues were synced, also write the queue table and sync the
+        // checkpoint's files.
         self.update_recovery_checkpoint(&mut checkpoint_writer, &progress, must_sync);
-        let path = self.config.root.join("checkpoint");
+        let checkpoint_path = self.config.root.join("checkpoint");
         checkpoint_writer
             .files
             .write(&checkpoint_writer.recovery_checkpoint)
-            .map_err(|e| StoreError::io("write", &path, e))?;
+            .map_err(|e| StoreError::io("write", &checkpoint_path, e))?;
 
-        if let Some(new_table) = new_table {
+        if let Some(new_queue_table) = new_queue_table {
             let table_path = self.config.root.join(QUEUE_TABLE);
-            queue_table::write(&table_path, &new_table)
+            queue_table::write(&table_path, &new_queue_table)
                 .map_err(|e| StoreError::io("write", table_path, e))?;
             checkpoint_writer
                 .files
                 .sync()
-                .map_err(|e| StoreError::sync(&path, e))?;
+                .map_err(|e| StoreError::sync(&checkpoint_path, e))?;
         }
         Ok(())
     }
@@ -308,9 +310,11 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Updates in `checkpoint_writer` the content of the two files from which recovery starts,
-    /// without writing them: upstream's `checkpoint`, and this broker's `offsets`, which includes a
-    /// copy of the former.
+    /// Updates the recovery checkpoint in `checkpoint_writer`, without writing it to disk.
+    ///
+    /// The recovery checkpoint is the content of the file `offsets`, from which this broker's
+    /// recovery starts. It includes the content of the file `checkpoint`, from which the recovery
+    /// of Apache's broker starts.
     ///
     /// `are_queues_synced` says whether the caller has just synced the queues up to `progress`.
     fn update_recovery_checkpoint(
@@ -322,49 +326,56 @@ impl MessageStore {
         let log_synced_end = self.flushed_offset();
         let log_synced_timestamp = self.last_flushed_store_timestamp.load(Ordering::Acquire);
         let queues_synced_end = checkpoint_writer.dispatch_synced_phy_offset;
-        let saved_offsets = &mut checkpoint_writer.recovery_checkpoint;
+        let recovery_checkpoint = &mut checkpoint_writer.recovery_checkpoint;
 
-        // Upstream's checkpoint has the store timestamp of the newest record that is on disk, for
-        // the log ("physic") and for the queues ("logics"). These timestamps never move back here.
-        let upstream = &mut saved_offsets.checkpoint;
-        upstream.physic_msg_timestamp = upstream.physic_msg_timestamp.max(log_synced_timestamp);
+        // Apache's checkpoint has the store timestamp of the newest record that is on disk, once
+        // for the log ("physic") and once for the queues ("logics"). Never move these timestamps
+        // back.
+        let apache_checkpoint = &mut recovery_checkpoint.checkpoint;
+        apache_checkpoint.physic_msg_timestamp = apache_checkpoint
+            .physic_msg_timestamp
+            .max(log_synced_timestamp);
         if are_queues_synced {
-            upstream.logics_msg_timestamp = upstream
+            apache_checkpoint.logics_msg_timestamp = apache_checkpoint
                 .logics_msg_timestamp
                 .max(progress.last_store_timestamp);
         }
 
         // After a kill, Apache's broker deletes each index file whose newest entry is later than
-        // the index timestamp (`IndexService.load`), but indexes only the last seconds of the log
-        // again. So keep this timestamp ahead of all entries, even if the index is not synced.
+        // the index timestamp (`IndexService.load`). It then indexes only the last seconds of the
+        // log again, so older entries would be lost. Therefore keep the index timestamp ahead of
+        // all entries, even if the index is not synced.
         if self.index.is_some() {
             let ahead_of_entries =
                 progress.last_store_timestamp + crate::recovery::checkpoint::SAFETY_MS;
-            upstream.index_msg_timestamp = upstream.index_msg_timestamp.max(ahead_of_entries);
+            apache_checkpoint.index_msg_timestamp =
+                apache_checkpoint.index_msg_timestamp.max(ahead_of_entries);
         }
 
-        // This broker does not maintain upstream's confirm offset. Clear any value that Apache's
-        // broker has left, because it would be stale.
-        upstream.confirm_phy_offset = 0;
+        // This broker does not maintain the confirm offset in Apache's checkpoint. Clear any value
+        // that Apache's broker has left, because that value would be stale.
+        apache_checkpoint.confirm_phy_offset = 0;
 
-        // After a power cut, recovery reads the log from the saved synced position, so the log must
-        // be on disk up to there, too. While the log lags, keep the previous position. The log's
-        // own synced end cannot serve instead, because on a slave it may lie inside a record.
+        // After a power cut, recovery reads the log from `dispatch_synced_phy_offset` on. So
+        // advance that offset only to a position up to which both the queues and the log are
+        // synced. If the log lags behind the queues, keep the previous offset. `log_synced_end`
+        // cannot be used instead, because on a slave it may lie inside a record.
         if queues_synced_end <= log_synced_end {
-            saved_offsets.dispatch_synced_phy_offset = queues_synced_end;
+            recovery_checkpoint.dispatch_synced_phy_offset = queues_synced_end;
         }
 
-        // After a kill or a clean stop, recovery starts at the dispatched position instead. The
-        // other values let it check that the log, the queues and the index are still complete.
-        saved_offsets.dispatched_phy_offset = progress.phy_offset;
-        saved_offsets.last_record_phy_offset = progress.last_record_phy_offset;
-        saved_offsets.queue_count = self.queues.count_on_disk() as u64;
-        saved_offsets.last_indexed_phy_offset = self
+        // After a kill or a clean stop, recovery starts at `dispatched_phy_offset` instead.
+        // Recovery uses the other values below to check that the log, the queues and the index are
+        // still complete.
+        recovery_checkpoint.dispatched_phy_offset = progress.phy_offset;
+        recovery_checkpoint.last_record_phy_offset = progress.last_record_phy_offset;
+        recovery_checkpoint.queue_count = self.queues.count_on_disk() as u64;
+        recovery_checkpoint.last_indexed_phy_offset = self
             .index
             .as_ref()
             .and_then(IndexService::last_phy)
             .unwrap_or(u64::MAX);
-        self.update_fingerprints(saved_offsets);
+        self.update_fingerprints(recovery_checkpoint);
     }
 
     /// Stores in `offsets` the fingerprints that identify this log. If the log cannot be read, the
@@ -388,14 +399,17 @@ impl MessageStore {
         }
     }
 
-    /// Prepares disk space after the end of the log, so that writes are faster. With SYNC_FLUSH the
-    /// space is filled with zeros, because a sync of blocks that were written before takes half the
-    /// time. With ASYNC_FLUSH the space is only allocated. An error just ends the round, because
-    /// the writer will run into it, too, and handle it.
+    /// Prepares disk space after the end of the log, so that later writes are faster.
+    ///
+    /// With ASYNC_FLUSH, the space is only allocated. With SYNC_FLUSH, it is filled with zeros,
+    /// because overwriting existing blocks halves the time of a sync.
+    ///
+    /// After an error, this function just returns. The log's writer will get the same error and
+    /// handle it.
     pub(super) fn prepare_round(&self) {
         loop {
-            // The log must not get a new start between choosing a position and creating its
-            // segment.
+            // A reset moves the log to a new start position. Prevent a reset between choosing
+            // `from` and creating the segment that contains `from`.
             let reset_guard = self.commit_log_reset_lock.lock();
             let written_end = self.written_offset();
             let from = self.next_prepare_start(written_end);
@@ -417,8 +431,8 @@ impl MessageStore {
             };
             drop(reset_guard);
 
-            // Prepare one step. The position advances even if that fails, so the step is not tried
-            // again.
+            // Prepare the range `from..to`. `preallocated_offset` advances even after a failure, so
+            // that the range is not tried again.
             let to = (from + PREPARE_STEP)
                 .min(segment.end())
                 .min(written_end + PREPARE_AHEAD);
@@ -452,8 +466,8 @@ impl MessageStore {
         }
     }
 
-    /// Fills `from..to` with zeros and syncs them. Returns false if the writer has reached this
-    /// range, or after an I/O error.
+    /// Fills the log positions `from..to` of `segment` with zeros, and syncs the zeros to disk.
+    /// Returns false if the log's writer has reached this range, or after an I/O error.
     pub(super) fn zero_ahead(
         &self,
         segment: &crate::commit_log::segment::CommitLogSegment,
@@ -465,40 +479,45 @@ impl MessageStore {
         let mut position = from;
 
         while position < to {
-            // Never overwrite records: first announce where the zeros start, and only then check
-            // how far the writer has come. The writer does the same in reverse, and waits for the
-            // lock if the ranges overlap (see "Zero fill" in the parent module).
+            // The zeros must never overwrite records. So first announce where the zeros start, and
+            // only then check how far the writer has come. The writer likewise announces its range
+            // first, and then checks where the zeros start. If the ranges overlap, the writer waits
+            // for `zero_fill_lock` (see "Zero fill" in the parent module).
             let _zeroing = self.zero_fill_lock.lock();
             self.zero_fill_start_phy_offset
                 .store(position, Ordering::Relaxed);
             fence(Ordering::SeqCst);
 
-            let end = to.min(position + PIECE);
+            let piece_end = to.min(position + PIECE);
             let is_ahead_of_writer =
                 self.ongoing_write_end_phy_offset.load(Ordering::Relaxed) <= position;
             let result = if is_ahead_of_writer {
                 crate::fs::disk::write_all_at(
                     &*self.disk,
                     &segment.file,
-                    &zeros[..(end - position) as usize],
+                    &zeros[..(piece_end - position) as usize],
                     position - segment.base_offset,
                 )
             } else {
                 // Give up, as after an I/O error.
                 Err(io::ErrorKind::Other.into())
             };
+
+            // Withdraw the announcement: `u64::MAX` means that no zeros are being written.
             self.zero_fill_start_phy_offset
                 .store(u64::MAX, Ordering::Release);
 
             if result.is_err() {
                 return false;
             }
-            position = end;
+            position = piece_end;
         }
 
         // Sync the zeros now, in the background, so that the next sync of messages is not delayed.
-        // Linux reports a failed write only once for each open file. So open the file again here;
-        // otherwise this sync could consume an error that the thread that syncs messages must see.
+        //
+        // Use a newly opened file for this sync. Linux reports a failed write only once for each
+        // open file. A sync of the shared file could therefore consume an error that the next sync
+        // of messages must see.
         File::open(&segment.path)
             .and_then(|file| self.disk.sync_data(&file))
             .is_ok()

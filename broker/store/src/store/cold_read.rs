@@ -136,9 +136,12 @@ impl ColdReadBuffer {
     }
 }
 
-/// Returns the log position at which a single read should end that starts with the record of the
-/// first wanted unit. The read includes further wanted records as long as they are close together
-/// and within the limits of count and bytes. Returns 0 if no unit is wanted.
+/// Plans one read of the log that covers several records, and returns the log position at which the
+/// read ends. Returns 0 if none of the `units` is wanted.
+///
+/// The read starts with the record of the first wanted unit. It includes the records of further
+/// wanted units as long as they are close together and fit within `remaining_count` and
+/// `remaining_bytes`.
 pub(crate) fn coalesced_end(
     units: &[CqUnit],
     is_wanted: impl Fn(&CqUnit) -> bool,
@@ -155,7 +158,8 @@ pub(crate) fn coalesced_end(
 
         // The first record is always read. Each further record must closely follow the previous
         // one, and stay within the limits.
-        if read_end > 0 {
+        let is_first_record = read_end == 0;
+        if !is_first_record {
             let is_close = position >= read_end && position - read_end <= MAX_GAP;
             let is_within_limits = || {
                 remaining_count > 0

@@ -162,9 +162,10 @@ impl MessageStore {
         self.newest_of(queue, (from, below), MAX_KEYS, stopped)
     }
 
-    /// Does the work of [`Self::newest_records`], but remembers at most `max_keys` keys. Scans from
-    /// the queue offset `from` up to the log position `below`, and then makes appends to the queue
-    /// mark the keys that they supersede.
+    /// Implements [`Self::newest_records`] with a limit of `max_keys` keys.
+    ///
+    /// Scans from the queue offset `from` up to the log position `below`. Then starts to watch the
+    /// queue: from then on, each append marks the scanned record with the same key as superseded.
     fn newest_of<'a>(
         &'a self,
         queue: &'a Arc<ConsumeQueue>,
@@ -176,7 +177,8 @@ impl MessageStore {
         let mut next_part_offset = None;
 
         // The closure returns whether to continue. The scan stops at `below`, or at the first key
-        // for which there is no space, where the next part then begins.
+        // that exceeds `max_keys`. In the second case, `next_part_offset` says where the next scan
+        // must begin.
         let first_unscanned_offset =
             self.read_keys(queue, from, stopped, |offset, unit, key_and_deletion| {
                 if unit.phy_offset.unsigned_abs() >= below {
@@ -204,8 +206,8 @@ impl MessageStore {
                 has_space
             })?;
 
-        // Start watching the queue under the append lock, so that each append either is complete
-        // before the watch begins, or marks its keys.
+        // Start watching the queue under the append lock. Then each append either is complete
+        // before the watch begins, or marks the records that it supersedes.
         let _append = self.append_state.lock();
         *self.queue_under_compaction.lock() = Some(QueueUnderCompaction {
             queue: Arc::clone(queue),
@@ -221,9 +223,9 @@ impl MessageStore {
         })
     }
 
-    /// Calls `visit` for each visible unit from the offset `from` on, until `visit` returns false.
-    /// Returns the offset of the unit for which it did so, or else the end of the queue. Fails if
-    /// `stopped` is set.
+    /// Calls `visit` for each visible unit of the queue from the offset `from` on, until `visit`
+    /// returns false. Returns the offset of the unit at which `visit` returned false, or else the
+    /// end of the queue. Fails if `stopped` is set.
     ///
     /// `visit` gets the unit's queue offset, the unit, and a pair of the record's key and whether
     /// the record deletes that key. The pair is `None` if the record is missing or has no key.
@@ -271,7 +273,9 @@ impl MessageStore {
                     } else {
                         None
                     };
-                    let record = range.and_then(|range| StoredRecord::parse(&bytes[range], false));
+                    let check_crc = false;
+                    let record =
+                        range.and_then(|range| StoredRecord::parse(&bytes[range], check_crc));
                     let key = record.as_ref().and_then(|record| record.property("KEYS"));
                     // An empty body deletes the key.
                     let key_and_deletion = record
@@ -353,41 +357,43 @@ impl CompactionScan<'_> {
         self.next_part_start_queue_offset
     }
 
-    /// Reads the visible records after the scanned part, and removes the keys that they supersede.
-    /// Returns how many keys remain.
+    /// Reads the visible records that follow the scanned part of the queue. Such a record
+    /// supersedes the scanned record with the same key, so that key is removed from the scan's key
+    /// map. Returns how many keys remain in the map.
     ///
     /// # Errors
     ///
     /// If the scan of the queue and its records cannot be completed.
     pub fn catch_up(&mut self, stopped: &AtomicBool) -> Result<usize, StoreError> {
         let mut superseded_keys = Vec::with_capacity(UNITS);
-        let mut remaining_keys = self.with_key_map(|newest| newest.locations.len());
+        let mut remaining_keys = self.with_key_map(|key_map| key_map.locations.len());
 
-        // Records that are appended from now on mark their keys themselves, so they need not be
-        // read.
+        // Records that are appended from now on need not be read, because each append marks the
+        // record that it supersedes.
         let end = self.queue.max_offset();
         while remaining_keys > 0 && self.first_unscanned_queue_offset < end {
-            // Collect the keys of one batch of records without the lock that appends need, and then
-            // remove them under the lock. A record without a key gives `None`.
+            // Appends need the lock of the key map. So collect the keys of one batch of records
+            // without that lock, and then take the lock to remove them. A record without a key is
+            // collected as `None`.
             superseded_keys.clear();
             self.first_unscanned_queue_offset = self.store.read_keys(
                 self.queue,
                 self.first_unscanned_queue_offset,
                 stopped,
-                |_, _, entry| {
+                |_, _, key_and_deletion| {
                     let is_batch_full = superseded_keys.len() == UNITS;
                     if !is_batch_full {
-                        superseded_keys.push(entry.map(|(key, _)| key.to_owned()));
+                        superseded_keys.push(key_and_deletion.map(|(key, _)| key.to_owned()));
                     }
                     !is_batch_full
                 },
             )?;
 
-            remaining_keys = self.with_key_map(|newest| {
+            remaining_keys = self.with_key_map(|key_map| {
                 for key in superseded_keys.iter().flatten() {
-                    newest.remove(key);
+                    key_map.remove(key);
                 }
-                newest.locations.len()
+                key_map.locations.len()
             });
         }
         Ok(remaining_keys)

@@ -31,12 +31,14 @@ impl DynamicStoreConfig {
         dynamic_config
     }
 
+    /// Stores the settings of `config` that may change while the store is running.
     fn update(&self, config: &StoreConfig) {
+        // Bit `n` of the mask is set if expired files may be deleted during hour `n` of the day.
         let hour_mask = config
             .delete_when
             .iter()
             .filter(|hour| **hour < 24)
-            .fold(0, |bits, hour| bits | 1 << hour);
+            .fold(0, |bits, hour| bits | (1 << hour));
 
         self.file_reserved_hours
             .store(config.file_reserved_hours, Relaxed);

@@ -63,11 +63,13 @@ impl RecordHeaderBuffer {
 
 impl<'a> EncodedRecord<'a> {
     /// Encodes the header of a record, with zeros for its offsets and its store timestamp. Body,
-    /// topic and properties are only borrowed. The caller must have checked the lengths of topic
-    /// and properties, and that the record's size fits in an i32.
+    /// topic and properties are only borrowed.
+    ///
+    /// The caller must have checked that the topic and the properties are not too long, and that
+    /// the record's size fits in an i32.
     pub(crate) fn new(fields: &CommitLogRecordFields<'a>) -> Self {
-        // Set the two IPv6 bits from the addresses. Their values in `fields.sys_flag` come from a
-        // client or another record and can be wrong.
+        // Derive the two IPv6 bits from the addresses. The bits in `fields.sys_flag` come from a
+        // client or from another record, so they can be wrong.
         let mut sys_flag = fields.sys_flag & !(BORN_HOST_V6 | STORE_HOST_V6);
         if fields.born_host.is_ipv6() {
             sys_flag |= BORN_HOST_V6;
@@ -76,47 +78,49 @@ impl<'a> EncodedRecord<'a> {
             sys_flag |= STORE_HOST_V6;
         }
 
-        // The header has 88 bytes, and 12 more for each IPv6 address. After it come the body, the
-        // topic with a length of 1 byte (2 in version 2), and the properties with a length of 2
-        // bytes.
-        let topic = fields.topic.as_bytes();
-        let is_magic_v2 = topic.len() > MAX_TOPIC_V1;
-        let head_len = 88
+        // The header has 88 bytes, plus 12 for each IPv6 address.
+        let header_len = 88
             + if sys_flag & BORN_HOST_V6 != 0 { 12 } else { 0 }
             + if sys_flag & STORE_HOST_V6 != 0 { 12 } else { 0 };
-        let size = head_len
+
+        // The header is followed by the body, the topic and the properties. The topic and the
+        // properties are each preceded by a length field.
+        let topic = fields.topic.as_bytes();
+        let is_magic_v2 = topic.len() > MAX_TOPIC_V1;
+        let topic_length_bytes = 1 + usize::from(is_magic_v2);
+        let properties_length_bytes = 2;
+        let size = header_len
             + fields.body.len()
-            + 1
-            + usize::from(is_magic_v2)
+            + topic_length_bytes
             + topic.len()
-            + 2
+            + properties_length_bytes
             + fields.properties.len();
 
-        // Write the header's fields in upstream's order. As upstream, clear the sign bit of the
-        // body's CRC.
-        let mut head = RecordHeaderBuffer {
+        // Write the header's fields in upstream's order. Upstream stores the body's CRC without its
+        // sign bit.
+        let mut header = RecordHeaderBuffer {
             bytes: [0; MAX_HEAD],
             len: 0,
         };
-        head.put(&(size as i32).to_be_bytes());
-        head.put(&if is_magic_v2 { MAGIC_V2 } else { MAGIC_V1 }.to_be_bytes());
-        head.put(&(crc32fast::hash(fields.body) & 0x7fff_ffff).to_be_bytes());
-        head.put(&fields.queue_id.to_be_bytes());
-        head.put(&fields.flag.to_be_bytes());
-        head.put(&[0; 16]); // queue offset, physical offset
-        head.put(&sys_flag.to_be_bytes());
-        head.put(&fields.born_timestamp.to_be_bytes());
-        head.put_host(fields.born_host);
-        head.put(&[0; 8]); // store timestamp
-        head.put_host(fields.store_host);
-        head.put(&fields.reconsume_times.to_be_bytes());
-        head.put(&fields.prepared_transaction_offset.to_be_bytes());
-        head.put(&(fields.body.len() as i32).to_be_bytes());
-        debug_assert_eq!(head.len, head_len);
+        header.put(&(size as i32).to_be_bytes());
+        header.put(&if is_magic_v2 { MAGIC_V2 } else { MAGIC_V1 }.to_be_bytes());
+        header.put(&(crc32fast::hash(fields.body) & 0x7fff_ffff).to_be_bytes());
+        header.put(&fields.queue_id.to_be_bytes());
+        header.put(&fields.flag.to_be_bytes());
+        header.put(&[0; 16]); // queue offset, physical offset
+        header.put(&sys_flag.to_be_bytes());
+        header.put(&fields.born_timestamp.to_be_bytes());
+        header.put_host(fields.born_host);
+        header.put(&[0; 8]); // store timestamp
+        header.put_host(fields.store_host);
+        header.put(&fields.reconsume_times.to_be_bytes());
+        header.put(&fields.prepared_transaction_offset.to_be_bytes());
+        header.put(&(fields.body.len() as i32).to_be_bytes());
+        debug_assert_eq!(header.len, header_len);
 
         Self {
-            header: head.bytes,
-            header_len: head_len,
+            header: header.bytes,
+            header_len,
             body: fields.body,
             topic,
             is_magic_v2,
@@ -140,8 +144,8 @@ impl<'a> EncodedRecord<'a> {
         Ok(())
     }
 
-    /// Sets the offsets and the store timestamp, and passes the record to `put` in four pieces:
-    /// header, body, topic and properties.
+    /// Sets the offsets and the store timestamp in the header, and passes the record to `put` in
+    /// four pieces: the header, the body, the topic with two length fields, and the properties.
     pub(crate) fn write(
         &mut self,
         queue_offset: i64,
@@ -157,27 +161,28 @@ impl<'a> EncodedRecord<'a> {
         put(&self.header[..self.header_len]);
         put(self.body);
 
-        // The third piece has the topic's length (1 byte, or 2 in version 2), the topic, and the
+        // Build the third piece: the topic's length (1 byte, or 2 in version 2), the topic, and the
         // length of the properties (2 bytes).
-        let mut piece = [0u8; 2 + MAX_TOPIC + 2];
+        let mut topic_piece = [0u8; 2 + MAX_TOPIC + 2];
         let topic_start = if self.is_magic_v2 {
-            piece[..2].copy_from_slice(&(self.topic.len() as u16).to_be_bytes());
+            topic_piece[..2].copy_from_slice(&(self.topic.len() as u16).to_be_bytes());
             2
         } else {
-            piece[0] = self.topic.len() as u8;
+            topic_piece[0] = self.topic.len() as u8;
             1
         };
         let topic_end = topic_start + self.topic.len();
-        piece[topic_start..topic_end].copy_from_slice(self.topic);
+        topic_piece[topic_start..topic_end].copy_from_slice(self.topic);
 
-        // A record in light queues has extended properties, which include its offsets in those
-        // queues.
+        // If the record is dispatched to light queues, write the extended properties of the
+        // dispatch. They also contain the record's offsets in those queues.
         let properties = match &self.lmq_dispatch {
             None => self.properties,
-            Some(plan) => &plan.properties,
+            Some(dispatch) => &dispatch.properties,
         };
-        piece[topic_end..topic_end + 2].copy_from_slice(&(properties.len() as u16).to_be_bytes());
-        put(&piece[..topic_end + 2]);
+        topic_piece[topic_end..topic_end + 2]
+            .copy_from_slice(&(properties.len() as u16).to_be_bytes());
+        put(&topic_piece[..topic_end + 2]);
         put(properties);
     }
 }

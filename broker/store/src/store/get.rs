@@ -231,9 +231,10 @@ impl MessageStore {
     }
 
     /// Reads the requested records into `out`, as upstream's `DefaultMessageStore.getMessage` does.
-    /// Reads files only if it has a `cold_buffer`, and otherwise returns
-    /// [`NonBlockingGetOutcome::Cold`] if a file is needed. `known_queue` saves the lookup of the
-    /// queue, and `units` is scratch space.
+    ///
+    /// Files may be read only if `cold_buffer` is given. Without it, a read that needs a file
+    /// returns [`NonBlockingGetOutcome::Cold`]. `known_queue` saves the lookup of the queue, and
+    /// `units` is scratch space.
     fn get(
         &self,
         known_queue: Option<&Arc<ConsumeQueue>>,
@@ -247,6 +248,8 @@ impl MessageStore {
         let empty_outcome = |status, next_offset, min, max| {
             NonBlockingGetOutcome::Done(GetMessageResult::empty(status, next_offset, min, max))
         };
+        // Without a queue, the minimum and maximum offsets are reported as 0.
+        let outcome_without_queue = |status, next_offset| empty_outcome(status, next_offset, 0, 0);
 
         // If the offset is outside the queue, the result tells the consumer where to continue. With
         // such corrections disabled, as they can be on a slave, the consumer keeps its offset.
@@ -259,22 +262,24 @@ impl MessageStore {
         };
 
         if self.is_closed() {
-            return empty_outcome(ServiceNotAvailable, 0, 0, 0);
+            return outcome_without_queue(ServiceNotAvailable, 0);
         }
 
         let queue = match known_queue {
             Some(queue) => Arc::clone(queue),
             None => match self.try_find_queue(request.topic, request.queue_id) {
                 Ok(Some(queue)) => queue,
-                Ok(None) => return empty_outcome(NoMatchedLogicQueue, corrected(0), 0, 0),
-                Err(_) => return empty_outcome(ServiceNotAvailable, offset, 0, 0),
+                Ok(None) => return outcome_without_queue(NoMatchedLogicQueue, corrected(0)),
+                Err(_) => return outcome_without_queue(ServiceNotAvailable, offset),
             },
         };
 
         // Read the maximum first. Retention may raise the minimum meanwhile, but never above this
-        // maximum. Then handle the offsets at which there is nothing to read.
+        // maximum.
         let max = queue.max_offset();
         let min = queue.min_offset();
+
+        // Handle the offsets at which there is nothing to read.
         if max == 0 {
             return empty_outcome(NoMessageInQueue, corrected(0), min, max);
         } else if offset < min {
@@ -286,9 +291,10 @@ impl MessageStore {
         }
 
         let output_start = out.len();
-        let mut scan = QueueScan::new(self, &queue, request, min, max, cold_buffer.is_some());
-        let stop = scan.run(cold_buffer, units, out).break_value();
-        scan.finish(stop, output_start, out)
+        let may_block = cold_buffer.is_some();
+        let mut scan = QueueScan::new(self, &queue, request, min, max, may_block);
+        let stop_reason = scan.run(cold_buffer, units, out).break_value();
+        scan.finish(stop_reason, output_start, out)
     }
 
     /// Removes from the page cache the part of the log that a slow consumer has read. That old data
@@ -363,18 +369,20 @@ impl<'a> QueueScan<'a> {
         max_offset: i64,
         may_block: bool,
     ) -> Self {
-        // Estimate how much of the log's end is in the page cache. Older records have other limits.
+        // Estimate how much of the log's end is in the page cache. Older records count as being on
+        // disk, and other transfer limits apply to them.
         let log_end = store.confirm_offset();
         let in_memory_bytes =
             (store.usable_ram_bytes as f64 * store.dynamic_config.in_memory_ratio() / 100.0) as u64;
 
-        // Limit how much the read examines. A filter by properties has to read every record, so it
-        // has limits of its own, which are low on a thread that must not block.
+        // Limit how many units and bytes this read examines. A filter by properties has to read
+        // every record, so it has limits of its own. These are lower if the thread must not block.
         let filters_by_properties = matches!(request.filter, MessageFilter::Properties(_));
         let (max_units, max_filter_bytes) = if !filters_by_properties {
+            const UNITS_PER_WANTED_MESSAGE: usize = 20;
             let max_count = usize::try_from(request.max_count).unwrap_or(usize::MAX);
             (
-                MAX_FILTER_UNITS.max(max_count.saturating_mul(20)),
+                MAX_FILTER_UNITS.max(max_count.saturating_mul(UNITS_PER_WANTED_MESSAGE)),
                 MAX_FILTER_BYTES,
             )
         } else if may_block {
@@ -407,9 +415,11 @@ impl<'a> QueueScan<'a> {
         }
     }
 
-    /// Examines units, and copies the matching records to `out`. Returns `Continue` at the end of
-    /// the queue or after `max_units`, and `Break` with the reason if it stops earlier. Files are
-    /// read only with a `cold_buffer`; `units` is scratch space.
+    /// Examines the queue's units, and copies the matching records to `out`. Returns `Continue` if
+    /// the scan reaches the end of the queue or has examined `max_units` units. Returns `Break`
+    /// with the reason if the scan stops earlier.
+    ///
+    /// Files are read only if `cold_buffer` is given. `units` is scratch space.
     #[inline]
     fn run(
         &mut self,
@@ -446,7 +456,8 @@ impl<'a> QueueScan<'a> {
                 }
 
                 // Filter by the tag hash first, because that needs no record. Then copy the record,
-                // from the ring if possible, and apply the rest of the filter.
+                // if possible from the *ring*, the in-memory cache of the log's tail. Finally apply
+                // the rest of the filter.
                 if self.request.filter.matches_tags_code(unit.tags_code) {
                     let record_start = out.len();
                     let copy = match self.copy_from_ring(&mut cursor, unit, out) {
@@ -458,8 +469,8 @@ impl<'a> QueueScan<'a> {
                     self.keep_or_discard(copy, unit, record_start, out);
                 }
 
-                // The last examined record decides whether the consumer is far enough behind for a
-                // slave.
+                // If the last examined record is on disk, the consumer is far behind and should
+                // pull from a slave.
                 self.result.suggest_pulling_from_slave = is_on_disk;
                 self.advance();
                 if self.filters_by_properties {
@@ -484,15 +495,17 @@ impl<'a> QueueScan<'a> {
         self.scanned_units += 1;
     }
 
-    /// Replaces `units` with up to `step` next units, from memory if possible. Returns `Break` if
-    /// they cannot be loaded, because this read must not block, or the queue's file is unreadable
-    /// or missing.
+    /// Replaces the contents of `units` with the queue's next units, at most `max_count` of them.
+    /// Takes them from memory if possible.
+    ///
+    /// Returns `Break` if the units are not in memory and this read must not block, or if the
+    /// queue's file is unreadable or missing.
     #[inline]
-    fn load_units(&mut self, step: usize, units: &mut Vec<CqUnit>) -> ControlFlow<ScanStop> {
+    fn load_units(&mut self, max_count: usize, units: &mut Vec<CqUnit>) -> ControlFlow<ScanStop> {
         let queues = &self.store.queues;
         let topic = self.request.topic;
         let offset = self.result.next_begin_offset;
-        let count = step
+        let count = max_count
             .min(self.max_units - self.scanned_units)
             .min((self.result.max_offset - offset) as usize);
 
@@ -515,8 +528,9 @@ impl<'a> QueueScan<'a> {
             return ControlFlow::Break(ScanStop::Unreadable);
         }
 
-        // The queue's file is missing. If this read has no messages to return, tell the consumer to
-        // continue in the next file. Otherwise its next read will arrive at this point.
+        // No units means that the queue's file is missing. If this read has found no messages, tell
+        // the consumer to continue in the next file. Otherwise return those messages first; the
+        // consumer's next read will find the file missing again.
         if units.is_empty() {
             if self.result.message_count == 0 {
                 self.result.status = GetMessageStatus::OffsetFoundNull;
@@ -585,8 +599,10 @@ impl<'a> QueueScan<'a> {
     }
 
     /// Copies the record of `units[0]` from the log's file to `out`, unless a filter by properties
-    /// rejects it. The other units show how far to read ahead. Returns `Break` if there is no
-    /// `cold_buffer`, which means that this read must not block, or if the file cannot be read.
+    /// rejects the record. The other units show how far to read ahead.
+    ///
+    /// Returns `Break` if the file cannot be read, or if `cold_buffer` is `None`, which means that
+    /// this read must not block.
     #[inline]
     fn copy_from_file(
         &mut self,
@@ -601,7 +617,7 @@ impl<'a> QueueScan<'a> {
         let phy_offset = unit.phy_offset as u64;
 
         // Read ahead only as many records as the response has room for. A filter by properties
-        // reads far more records than it returns, so these limits do not apply to it.
+        // reads far more records than it returns, so its read-ahead is not limited in this way.
         let (max_count, max_bytes) = if self.filters_by_properties {
             (u32::MAX, usize::MAX)
         } else {
@@ -630,8 +646,10 @@ impl<'a> QueueScan<'a> {
             }
         };
 
+        // `is_match` is `None` if the filter was not applied here.
         let is_match = self.filter_in_place(bytes, &unit);
-        if is_match != Some(false) {
+        let is_rejected = is_match == Some(false);
+        if !is_rejected {
             // Leave a damaged record out, because clients ignore everything after it in a response.
             if !record::is_valid(bytes, phy_offset) {
                 return ControlFlow::Continue(RecordCopy::Missing);

@@ -83,14 +83,16 @@ impl MessageStore {
         })
     }
 
-    /// Appends a record that removes light queues as soon as it is dispatched, whether by this
-    /// store, by a replica or during recovery. `queues` are their names and the offsets at which
-    /// they end. The names are added to the properties of `record`, which must belong to
-    /// [`STATE_TOPIC`].
+    /// Appends a record that removes light queues. The removal takes effect wherever the record is
+    /// dispatched: in this store, on a replica, or during recovery.
+    ///
+    /// `queues` has the name and the expected end offset of each queue to remove. The names are
+    /// added to the properties of `record`, which must belong to [`STATE_TOPIC`].
     ///
     /// # Errors
     ///
-    /// As [`MessageStore::append_with`]. `Busy` if one of the queues has received another message.
+    /// Fails like [`MessageStore::append_with`]. Also fails with `Busy` if a queue has received a
+    /// message beyond its expected end offset.
     pub fn append_removal(
         &self,
         record: PutMessage<'_>,
@@ -98,8 +100,8 @@ impl MessageStore {
     ) -> Result<PendingLightQueueRemoval, PutError> {
         debug_assert_eq!(record.queue.topic(), STATE_TOPIC);
 
-        // Put a property with the names in front of the others, in the stored form
-        // `name 0x01 value 0x02`.
+        // Prepend a property with the queue names to the record's properties. A property is stored
+        // as `key 0x01 value 0x02`.
         let names: Vec<&str> = queues.iter().map(|(name, _)| &**name).collect();
         let property = format!("{REMOVED_NAMES}\u{1}{}\u{2}", names.join(","));
         let properties = [property.as_bytes(), record.properties].concat();
@@ -116,14 +118,15 @@ impl MessageStore {
         // Encode the record, and have it dispatched to each of the queues as a removal.
         self.check_writable(AppendPriority::FollowUp, || properties.len())?;
         let mut encoded = SmallVec::new();
-        self.encode(&messages, usize::MAX, &mut encoded)?;
-        let handles = queues_with_end_offset
+        let no_body_limit = usize::MAX;
+        self.encode(&messages, no_body_limit, &mut encoded)?;
+        let removed_queues = queues_with_end_offset
             .iter()
             .map(|(queue, _)| Arc::clone(queue));
-        encoded[0].lmq_dispatch = Some(RecordLmqDispatchPlan::removal(&properties, handles));
+        encoded[0].lmq_dispatch = Some(RecordLmqDispatchPlan::removal(&properties, removed_queues));
 
-        // Check under the append lock that each queue still ends where the caller saw it end.
-        // Otherwise a new message would be removed, too.
+        // Check under the append lock that each queue still has its expected end offset. Otherwise
+        // the removal would also delete a message that the caller has not seen.
         let appended = self.append_encoded(&messages, &mut encoded, || {
             if queues_with_end_offset
                 .iter()

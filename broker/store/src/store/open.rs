@@ -91,7 +91,8 @@ impl MessageStore {
 }
 
 impl RecoveredStoreComponents {
-    /// Locks the store's directory, opens its files, recovers them and creates the file `abort`.
+    /// Locks the store's directory, opens the store's files and recovers them. Finally creates the
+    /// file `abort`, which marks the store as running.
     pub(super) fn open(
         config: &StoreConfig,
         clock: &Arc<dyn Clock>,
@@ -113,9 +114,11 @@ impl RecoveredStoreComponents {
         let queues = open_queues(config, disk, &log)?;
 
         // Every broker writes the file `checkpoint`, and no backup contains it. So a log without
-        // that file was restored, and may lack its tail. Set the marker before the file is created
-        // below, so that a crash cannot hide this. The marker gets its real position after the
-        // recovery.
+        // that file was restored from a backup, and may lack its tail.
+        //
+        // Note that in the lost-tail marker now. The next step creates `checkpoint`, so after a
+        // crash the restore could no longer be detected. The position 0 is a placeholder until the
+        // end of the log is known.
         let lost_tail = LostTailMarker::open(root)?;
         if log.last_end() > 0 && !root.join("checkpoint").exists() {
             lost_tail.set(0);
@@ -124,8 +127,8 @@ impl RecoveredStoreComponents {
         let (checkpoint_files, saved_checkpoint, mut saved_offsets) =
             StoreCheckpointFiles::open(root)?;
         if io_failed && let Some(offsets) = &mut saved_offsets {
-            // Treat the I/O failure like a power cut, by forgetting the boot id: data that was not
-            // synced may be missing, although the machine kept running.
+            // After an I/O failure, unsynced data may be missing, just as after a power cut. Clear
+            // the saved boot id, so that the recovery acts as if the machine had rebooted.
             offsets.os_boot_id = [0; 16];
         }
 
@@ -157,19 +160,22 @@ impl RecoveredStoreComponents {
         )?;
         let end = recovery_result.end_phy_offset;
 
-        // A replaced log may lack records that consumers have read, just like a log after a power
-        // cut. In both cases, and if the marker is already set, note in it where the log ends now.
+        // If recovery found a different or shorter log than before, the log may lack records that
+        // consumers have read. Treat that like a power cut.
         let last_shutdown = if recovery_result.was_log_replaced {
             LastShutdown::PowerLost
         } else {
             previous_run.last_shutdown()
         };
+
+        // If the log may have lost its tail, now or earlier, store its current end in the marker.
         if last_shutdown == LastShutdown::PowerLost || lost_tail.get().is_some() {
             lost_tail.set(end);
         }
 
-        // Move the light queues of Apache's broker into their index. If the disk is too full for
-        // that, their files stay, and the next start tries again.
+        // Apache's broker keeps light queues in separate files. Import them into this store's index
+        // of light queues. If the disk is too full for that, the files stay, and the next start
+        // tries again.
         recovery::ignore_disk_full(queues.import_light_queues(clock.now_ms()))?;
 
         // After an unclean stop, the next sync must include the queue files that the previous
@@ -178,8 +184,8 @@ impl RecoveredStoreComponents {
             queues.mark_all_unsynced();
         }
 
-        // Find out how far the log is on disk. After an I/O failure, the rest is written again and
-        // synced right away.
+        // Find out how far the log is on disk. After an I/O failure, the log beyond that point is
+        // written again and synced right away.
         let mut flushed_offset = certainly_flushed_offset(was_clean, flush_state, end, config)
             .max(log.min_offset().min(end));
         flush_state_file.begin(flushed_offset)?;
@@ -188,8 +194,9 @@ impl RecoveredStoreComponents {
             flushed_offset = end;
         }
 
-        // If a process died on this boot of the machine, the first flush must write its unsynced
-        // data again, up to `end`. 0 means that there is no such data.
+        // If the previous process died and the machine has not rebooted since, the log may have
+        // unsynced data up to `end`. The first flush must write that data again. The offset 0 means
+        // that there is no such data.
         let previous_run_end_phy_offset = if was_clean || flush_state.is_none() {
             0
         } else {
@@ -262,7 +269,8 @@ fn drop_cached_queues_and_index(config: &StoreConfig, disk: &dyn Disk) -> Result
     Ok(())
 }
 
-/// Opens the files of the log. For a Raft log, also returns up to where it was compacted.
+/// Opens the files of the commit log. For a Raft log, also returns the file that records up to
+/// which point the log was compacted.
 fn open_log(
     config: &StoreConfig,
     disk: &Arc<dyn Disk>,
@@ -278,7 +286,8 @@ fn open_log(
         config.segment_size,
         disk.clone(),
     )?);
-    log.check_complete(config.raft_log.is_some())?;
+    let is_raft_log = config.raft_log.is_some();
+    log.check_complete(is_raft_log)?;
     log.set_read_ahead(config.read_ahead);
 
     let compaction_point = match config.raft_log {
@@ -448,10 +457,12 @@ impl PreviousStoreRunState {
     }
 }
 
-/// The position up to which the log, which ends at `end`, is certainly on disk. After a crash, the
-/// last part of the log may exist only in the page cache, until the first flush syncs it.
-/// `flush_state` is what the previous process recorded; `None` after a reboot, or if another broker
-/// was the last to run.
+/// Returns the position up to which the log is certainly on disk. After a crash, the last part of
+/// the log may exist only in the page cache.
+///
+/// `end` is the end of the log. `flush_state` is what the previous process recorded about its
+/// syncs. It is `None` after a reboot, or if another broker implementation was the last to use the
+/// store.
 fn certainly_flushed_offset(
     was_clean: bool,
     flush_state: Option<SavedCommitLogFlushState>,
@@ -466,8 +477,9 @@ fn certainly_flushed_offset(
     match flush_state {
         // A Raft log relies only on what was recorded as synced.
         Some(state) if is_raft_log => state.flushed_offset.min(end),
-        // If more seems unsynced than one of our processes can leave, another broker has written to
-        // this log since, and only the last part may be unsynced.
+        // This broker leaves at most `max_unflushed_bytes` unsynced. If the recorded offset is
+        // further behind the end, another broker implementation has appended to the log since. Even
+        // then, assume that only the last `max_unflushed_bytes` can be unsynced.
         Some(state) => {
             let max_unflushed_bytes = config.max_unflushed_bytes + config.tail_cache_bytes as u64;
             state
@@ -475,10 +487,11 @@ fn certainly_flushed_offset(
                 .max(end.saturating_sub(max_unflushed_bytes))
                 .min(end)
         }
-        // Nothing is recorded. In a dledger group, an entry must not be counted as stored if a
-        // power cut could still remove it, so all of the log has to be synced.
+        // Nothing is recorded. A Raft member must not count an entry as stored if a power cut could
+        // still remove the entry, so treat the whole log as unsynced.
         None if is_raft_log => 0,
-        // In a plain log, assume that only a recent part can be unsynced.
+        // Nothing is recorded. Without Raft, assume that only a recent part of the log can be
+        // unsynced.
         None => end.saturating_sub(config.max_unflushed_bytes / 2),
     }
 }

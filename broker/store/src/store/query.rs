@@ -43,9 +43,11 @@ impl MessageStore {
         is_filler || phy_offset + u64::from(size) <= self.confirm_offset()
     }
 
-    /// Reads records into `out`. `locations` are their positions and sizes, in ascending order.
-    /// Returns the range of each record in `out`, or `None` if it is not in the log. Neighbouring
-    /// records are read together. May read from disk.
+    /// Appends records from the log to `out`. `locations` holds the log position and the size of
+    /// each record, in ascending order of position.
+    ///
+    /// Returns one element per location: the record's range in `out`, or `None` if the record is
+    /// not in the log. Neighbouring records are read together. May read from disk.
     ///
     /// # Errors
     ///
@@ -63,27 +65,28 @@ impl MessageStore {
         while let Some(&(group_start, _)) = remaining.first() {
             // Read the next group of neighbouring records with one call, including the gaps between
             // them.
-            let (count, group_end) = self.leading_neighbours(remaining, group_start);
+            let (record_count, group_end) = self.leading_neighbours(remaining, group_start);
             let group_len = group_end - group_start;
             let out_start = out.len();
             let is_in_log = group_start >= log_start
                 && group_end <= confirm_offset
                 && group_len <= self.log.segment_size();
-            let is_read = is_in_log && self.read_log(group_start, group_len as usize, out).is_ok();
+            let was_group_read =
+                is_in_log && self.read_log(group_start, group_len as usize, out).is_ok();
 
             // Find each record of the group in the bytes that were read.
-            for &(position, size) in &remaining[..count] {
+            for &(position, size) in &remaining[..record_count] {
                 let record_start = out_start + (position - group_start) as usize;
                 let range = record_start..record_start + size as usize;
-                if is_read && record::is_valid(&out[range.clone()], position) {
+                if was_group_read && record::is_valid(&out[range.clone()], position) {
                     ranges.push(Some(range));
                 } else {
-                    // The group could not be read, or this record is damaged. One bad record must
-                    // not affect the others, so read this one alone.
+                    // The group could not be read, or this record is damaged. Read the record
+                    // alone, so that one bad record does not make the rest of its group unreadable.
                     ranges.push(self.read_single_record(position, size, out)?);
                 }
             }
-            remaining = &remaining[count..];
+            remaining = &remaining[record_count..];
         }
         Ok(ranges)
     }
@@ -274,8 +277,12 @@ impl MessageStore {
         self.query_below(topic, key, max, (begin, end), u64::MAX)
     }
 
-    /// Like [`MessageStore::query`], but only for the records below the log position `below`. To
-    /// get the next page of a query, pass the position of the oldest record of the previous page.
+    /// Finds up to `max_count` records of `topic` that have `key` and were stored between the times
+    /// `begin_ms` and `end_ms`. Unlike [`MessageStore::query`], considers only records before the
+    /// log position `below`.
+    ///
+    /// To get the next page of a query, pass the position of the previous page's oldest record as
+    /// `below`.
     ///
     /// # Errors
     ///
@@ -284,26 +291,29 @@ impl MessageStore {
         &self,
         topic: &str,
         key: &str,
-        max: usize,
-        (begin, end): (i64, i64),
+        max_count: usize,
+        (begin_ms, end_ms): (i64, i64),
         below: u64,
     ) -> Result<QueryMessageResult, ReadError> {
         let Some(index) = &self.index else {
             return Ok(QueryMessageResult::default());
         };
 
-        // The index has the Java hash of `topic#key`.
+        // The index is keyed by Java's hash code of the string `topic#key`, which is computed here
+        // piece by piece.
         let hash = record::index_hash(record::java_hash(record::java_hash(0, topic), "#"), key);
-        let max = max.min(MAX_QUERY);
+        let max_count = max_count.min(MAX_QUERY);
         let phy_offsets = index
-            .query(hash, max, begin, end, below)
+            .query(hash, max_count, begin_ms, end_ms, below)
             .map_err(|error| self.log.read_error_logger.of_index(&error))?;
 
-        // The index contains only hashes and whole seconds, so check each record's topic and exact
-        // time. The key is not compared.
+        // The index contains only hashes and whole seconds, so it may return other records too. Check
+        // each record's topic and exact store time. The record's key is not checked.
+        let check_crc = false;
         let is_match = |record: &Bytes| {
-            StoredRecord::parse(record, false)
-                .is_some_and(|r| r.topic == topic && (begin..=end).contains(&r.store_timestamp))
+            StoredRecord::parse(record, check_crc).is_some_and(|stored| {
+                stored.topic == topic && (begin_ms..=end_ms).contains(&stored.store_timestamp)
+            })
         };
 
         let mut records = Vec::new();
@@ -313,7 +323,8 @@ impl MessageStore {
                 continue;
             };
 
-            // Stop at the limit of bytes, except that a single record may exceed it.
+            // Stop when the records exceed `MAX_QUERY_BYTES`. The first record is returned even if
+            // it is larger than that.
             total_bytes += record.len();
             if total_bytes > MAX_QUERY_BYTES.max(record.len()) {
                 break;
@@ -328,19 +339,22 @@ impl MessageStore {
         })
     }
 
-    /// Store timestamp of the first readable record at or after a queue offset. `None` if the
-    /// search arrives at a record before the start of the log, or finds no readable record.
+    /// Returns the store timestamp of the first readable record of `queue` at or after
+    /// `queue_offset`.
+    ///
+    /// Returns `None` if there is no such record, or if the search meets a queue entry that points
+    /// before the start of the log.
     fn store_time_from(
         &self,
         queue: &ConsumeQueue,
         mut queue_offset: i64,
     ) -> Result<Option<i64>, ReadError> {
-        const STEP: usize = 1024;
+        const UNITS_PER_READ: usize = 1024;
         let mut units = Vec::new();
 
         while queue_offset < queue.max_offset() {
             units.clear();
-            self.read_units(queue, queue_offset, STEP, &mut units)?;
+            self.read_units(queue, queue_offset, UNITS_PER_READ, &mut units)?;
 
             for unit in units.iter().filter(|unit| !unit.is_filler()) {
                 let Ok(mut phy_offset) = u64::try_from(unit.phy_offset) else {
@@ -350,10 +364,11 @@ impl MessageStore {
                     return Ok(None);
                 }
 
-                // For a record in a lost file, use the first record of the next file that exists.
+                // If the record's segment file is lost, use the first record of the next segment
+                // that exists.
                 while self.log.is_lost(phy_offset) {
-                    phy_offset =
-                        phy_offset - phy_offset % self.log.segment_size() + self.log.segment_size();
+                    let segment_start = phy_offset - phy_offset % self.log.segment_size();
+                    phy_offset = segment_start + self.log.segment_size();
                 }
                 let time = self.store_time_at_phy(phy_offset)?;
                 if time.is_some() {
@@ -361,8 +376,8 @@ impl MessageStore {
                 }
             }
 
-            // A missing or damaged part of the queue gives no units, and is skipped one offset at a
-            // time.
+            // If this part of the queue is missing or damaged, `units` is empty. Advance by one
+            // offset in that case.
             queue_offset += units.len().max(1) as i64;
         }
         Ok(None)

@@ -165,9 +165,12 @@ impl MessageStore {
             && self.reput_from_offset.load(Ordering::Acquire) != u64::MAX
     }
 
-    /// Switches to reading messages back from the log for dispatch, including those that this store
-    /// appended itself. The gate must be closed. Positions and queue offsets of uncommitted entries
-    /// can then be assigned again.
+    /// Switches the store to dispatching as a follower: from now on, messages are read back from
+    /// the log to be added to queues and index, even those that this store has appended itself.
+    /// Afterwards, uncommitted entries can be removed, and their positions and queue offsets
+    /// reused.
+    ///
+    /// The *gate* must be closed, that is, the store must not accept appends as leader.
     ///
     /// # Errors
     ///
@@ -183,12 +186,13 @@ impl MessageStore {
             ));
         }
 
-        // A position in this field means that the store already dispatches from the log.
+        // `reput_from_offset` is `u64::MAX` unless the store already dispatches from the log.
         if self.reput_from_offset.load(Ordering::Acquire) != u64::MAX {
             return Ok(());
         }
 
-        // Forget the messages that wait for dispatch, and release their queue offsets.
+        // Discard the in-memory lists of messages that wait for dispatch, and release the queue
+        // offsets that were assigned to these messages.
         let CommitLogWriterState {
             dispatch_batch: batch,
             messages_awaiting_confirm: unconfirmed,
@@ -199,11 +203,11 @@ impl MessageStore {
             .drain(..)
             .chain(batch.drain(..))
             .chain(unconfirmed.drain(..));
-        for arrival in discarded_messages {
-            self.queues.sync_next_offset(&arrival.queue);
+        for message in discarded_messages {
+            self.queues.sync_next_offset(&message.queue);
         }
 
-        // The forgotten messages will be read back from the log once they are committed.
+        // The discarded messages will be read back from the log once they are committed.
         self.reput_from_offset
             .store(self.confirm_offset(), Ordering::Release);
         Ok(())
@@ -329,7 +333,7 @@ impl MessageStore {
     /// As [`MessageStore::append_entry`], or if the frame does not continue the log.
     pub fn append_received(&self, frame: &RaftFrameHeader, bytes: &[u8]) -> Result<(), PutError> {
         self.check_not_poisoned()?;
-        let frame_index = self.frame_index().map_err(|_| PutError::NotLeader)?;
+        let frame_positions = self.frame_index().map_err(|_| PutError::NotLeader)?;
         let frame_len = self.checked_frame_len(bytes.len())?;
 
         let mut state = self.append_state.lock();
@@ -339,26 +343,30 @@ impl MessageStore {
             end,
         };
 
-        // Accept only an intact frame that is the next entry, and only as a follower: with the gate
-        // closed, and dispatching from the log.
-        let last_entry = frame_index.last();
+        // Accept only an intact frame that holds the next entry, and only while this store is a
+        // follower. A follower has no leader term, and dispatches messages by reading them back
+        // from the log (`reput_from_offset` is then a position, not `u64::MAX`).
+        let last_entry = frame_positions.last();
         let continues_log = frame.index == last_entry.index + 1 && frame.term >= last_entry.term;
         let is_following = state.leader_term.is_none()
             && self.reput_from_offset.load(Ordering::Acquire) != u64::MAX;
         if !frame.verify(bytes) || !continues_log || !is_following {
             return Err(wrong_position);
         }
-        // The frame must also be where this member would put it, because all members start a new
-        // segment under the same condition.
+
+        // The frame must also be at the position where this member would put it. All members start
+        // a new segment under the same condition, so their positions must agree.
         if frame.phy_offset != next_frame_position(&state, frame_len) {
             return Err(wrong_position);
         }
 
-        // Leave room for padding, too, which is at most as long as the frame and a blank record.
-        self.check_ring_capacity(end, 2 * frame_len + END_FILE_MIN_BLANK)?;
+        // The frame may need padding before it, to fill the current segment. That padding is at most as
+        // long as the frame plus a blank record.
+        let max_padding = frame_len + END_FILE_MIN_BLANK;
+        self.check_ring_capacity(end, frame_len + max_padding)?;
         self.roll(&mut state, frame_len);
         self.tail_cache.push(&mut state.tail_cache_writer, bytes);
-        frame_index.push(*frame);
+        frame_positions.push(*frame);
         self.appended_offset
             .store(state.tail_cache_writer.next_phy_offset, Ordering::Release);
         Ok(())
@@ -385,8 +393,9 @@ impl MessageStore {
         Ok(len as u64)
     }
 
-    /// Removes this entry and all later ones, which must not be committed. The gate must be closed.
-    /// The change is durable when the function returns.
+    /// Removes the entry at `index` and all later entries, none of which may be committed. The
+    /// *gate* must be closed, that is, the store must not accept appends as leader. The removal is
+    /// durable when the function returns.
     ///
     /// # Errors
     ///
@@ -407,12 +416,14 @@ impl MessageStore {
             return Err(StoreError::Invalid(format!("entry {index} is committed")));
         }
 
-        // Forget the messages that wait for dispatch, because some of them are about to be removed.
+        // Switch to dispatching from the log. This discards the in-memory list of messages that
+        // wait for dispatch, some of which are about to be removed.
         self.follow_log()?;
 
-        // Cut at the end of the previous entry, which also removes any padding after it, unless the
-        // padding is already confirmed. The position of the next frame must depend only on the
-        // previous entry, or the members' logs would differ.
+        // Padding may lie between the previous entry and this one. Remove the padding too, by
+        // cutting at the end of the previous entry: the position of the next frame must depend only
+        // on the previous entry, or the members' logs would differ. Padding that is already
+        // confirmed has to stay.
         let cut_position = match self.entry_end(index - 1)? {
             Some(end) if end >= self.confirm_offset() => end,
             _ => frame.phy_offset,
@@ -422,8 +433,8 @@ impl MessageStore {
             return Ok(());
         }
 
-        // Sync the truncation. Otherwise the removed entries could reappear after a power cut, next
-        // to the new ones.
+        // Sync the truncation. Otherwise a power cut could bring the removed entries back, mixed
+        // with entries that were appended later.
         let sync_result = match self.log.at(cut_position) {
             Some(segment) => self.log.sync(&segment),
             None => Ok(()),
@@ -432,16 +443,18 @@ impl MessageStore {
         sync_result
             .and_then(|()| self.log.sync_directory())
             .map_err(|e| {
-                // Fail the store: Linux reports a failed write only once, so a retry of the sync
+                // Poison the store. Linux reports a failed write only once, so a retry of the sync
                 // would wrongly succeed.
                 self.poison(format!("sync {}: {e}", dir.display()));
                 StoreError::sync(dir, e)
             })
     }
 
-    /// Truncates the log at `position`, which must not be below the confirm offset. The removed
-    /// records are therefore not in queues and index, and these need no change. Returns whether
-    /// files were truncated; data that was not written yet is only removed from memory.
+    /// Truncates the log at `position`, which must not be below the confirm offset. Unconfirmed
+    /// records have not been dispatched, so the queues and the key index need no change.
+    ///
+    /// Returns whether the log's files were truncated. They are not if all removed bytes were still
+    /// only in memory.
     fn truncate_unconfirmed(&self, position: u64) -> Result<bool, StoreError> {
         let _flushing = self.flush_lock.lock();
         let _writer = self.writer.lock();
@@ -450,8 +463,9 @@ impl MessageStore {
             return Err(NotWritableReason::Poisoned(reason).into());
         }
 
-        // If written bytes are removed, their part of the file no longer counts as synced, as
-        // written by the previous process, or as prepared.
+        // If bytes are removed from the files, lower the three marks that describe the files: how
+        // far they are synced, how far the previous process wrote them, and how far they are
+        // preallocated.
         let affects_files = position < self.written_offset();
         if affects_files {
             self.flush_state_file.record_truncation(position)?;
@@ -461,8 +475,8 @@ impl MessageStore {
                 .fetch_min(position, Ordering::Relaxed);
         }
 
-        // Remove the entries from the index of frames, move the positions back, and then cut the
-        // ring and the files.
+        // Remove the entries from the frame index and move the watermarks back. Then truncate the
+        // tail cache and the files.
         self.frame_index()?
             .truncate_to(position, |frame_position| self.header_at(frame_position))?;
 

@@ -10,20 +10,22 @@ use crate::recovery::ignore_disk_full;
 const TRUNCATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl MessageStore {
-    /// Truncates the log at `position`, which must be a record boundary. Queues and index are
-    /// truncated too, and new offsets are saved.
+    /// Truncates the log at `position`, which must be a record boundary. Also truncates the consume
+    /// queues and the index, and saves a new recovery checkpoint.
     ///
     /// # Errors
     ///
     /// If `position` is invalid, pending writes time out, or the store or a file operation fails.
     pub fn truncate_to(&self, position: u64) -> Result<(), StoreError> {
-        // First write and sync the bytes that stay in the log, because the ring will be emptied.
+        // First write and sync the bytes that stay in the log. Some of them may be only in the tail
+        // cache, which the truncation empties.
         self.write_before_truncation(position)?;
         self.flush_all_written();
 
-        // Load all queues now, so that a lack of file descriptors rejects the truncation before
-        // anything has changed. Once the truncation has begun, it has to wait for descriptors
-        // instead. Other errors recur below, where the queues are truncated.
+        // Load all queues now, so that a shortage of file descriptors rejects the truncation before
+        // anything has changed. A shortage during the truncation would force the truncation to
+        // wait. Any other error is ignored here, because it occurs again when the queues are
+        // truncated.
         if let Err(error) = self.queues.load_all()
             && error.is_descriptor_shortage()
         {
@@ -34,12 +36,12 @@ impl MessageStore {
         let _flushing = self.flush_lock.lock();
         let mut checkpoint = self.checkpoint.lock();
         let mut writer = self.writer.lock();
-        let mut state = self.append_state.lock();
+        let mut append_state = self.append_state.lock();
 
-        let end = state.tail_cache_writer.next_phy_offset;
-        if position > end || position < self.log.min_offset() {
+        let log_end = append_state.tail_cache_writer.next_phy_offset;
+        if position > log_end || position < self.log.min_offset() {
             return Err(StoreError::Invalid(format!(
-                "cannot truncate to {position}: the log holds {}..{end}",
+                "cannot truncate to {position}: the log holds {}..{log_end}",
                 self.log.min_offset()
             )));
         }
@@ -53,25 +55,28 @@ impl MessageStore {
             ignore_disk_full(index.write())?;
         }
 
-        // Tell readers that a truncation begins, and drop the messages that wait for dispatch,
-        // except for written ones that stay in the log.
+        // Increment `truncation_count`, by which readers detect that their data may be stale.
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
-        state.messages_to_dispatch.clear();
+
+        // Drop the messages that wait for dispatch. Of the written messages that wait for
+        // confirmation, keep those that stay in the log.
+        append_state.messages_to_dispatch.clear();
         writer.dispatch_batch.clear();
         writer
             .messages_awaiting_confirm
             .retain(|message| message.phy_offset < position);
 
-        // Truncate queues and index before the log. After a crash in between, the log is longer
-        // than they are, which recovery repairs.
+        // Truncate the queues and the index before the log. A crash in between leaves a log with
+        // records that the queues and the index lack, which recovery repairs.
         remove_queue_table(&self.config)?;
-        let last_record = match retry_on_shortage(|| self.queues.truncate_to(position)) {
-            Ok(last_record) => last_record.unwrap_or(u64::MAX),
+        let last_record_position = match retry_on_shortage(|| self.queues.truncate_to(position)) {
+            // `u64::MAX` means that no queue points to any record.
+            Ok(last_record_position) => last_record_position.unwrap_or(u64::MAX),
             Err(error) if error.is_disk_full() => return Err(error),
             Err(error) => {
                 // Only some queues are truncated, so the store must fail. `poison` calls the
                 // watermark listeners, which must not run under the append lock.
-                drop(state);
+                drop(append_state);
                 self.poison(format!("truncate: {}", error_chain(&error)));
                 return Err(error);
             }
@@ -81,13 +86,13 @@ impl MessageStore {
         }
 
         self.flush_state_file.record_truncation(position)?;
-        writer.last_record_phy_offset = last_record;
-        self.truncate_commit_log(&mut state, position)?;
-        // Increment the count again, because a reader that loaded it during the truncation may also
-        // have read removed records.
+        writer.last_record_phy_offset = last_record_position;
+        self.truncate_commit_log(&mut append_state, position)?;
+        // Increment `truncation_count` again, because a reader that started during the truncation
+        // may also have read removed records.
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
 
-        self.reset_saved_offsets(&mut checkpoint, last_record)
+        self.reset_saved_offsets(&mut checkpoint, last_record_position)
     }
 
     /// Writes the log up to `position`, or waits while another thread does. Returns early if the
@@ -109,14 +114,15 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Moves the watermarks back to `position`, and truncates the ring and the log's files there.
-    /// The caller holds the flush lock, the writer lock and the append lock.
+    /// Moves the watermarks back to `position`, empties the tail cache, and truncates the log's
+    /// files at `position`. The caller holds the flush lock, the writer lock and the append lock.
     fn truncate_commit_log(
         &self,
-        state: &mut CommitLogAppendState,
+        append_state: &mut CommitLogAppendState,
         position: u64,
     ) -> Result<(), StoreError> {
-        // Nothing past `position` needs to be written again for the previous process.
+        // Before a sync, unsynced data from the broker's previous run is written again. That must
+        // not include the truncated part.
         self.previous_run_end_phy_offset
             .fetch_min(position, Ordering::AcqRel);
 
@@ -132,13 +138,14 @@ impl MessageStore {
         }
         self.debug_check();
 
-        // `u64::MAX` means that the store does not dispatch from the log, and must be kept.
+        // Move the dispatch position back, too. Leave the special value `u64::MAX` unchanged: it
+        // means that the store does not dispatch by reading its log.
         if self.reput_from_offset.load(Ordering::Acquire) != u64::MAX {
             self.reput_from_offset.fetch_min(position, Ordering::AcqRel);
         }
 
-        // In a Raft log, remove the entries from the index of frames while their headers can still
-        // be read.
+        // A Raft log has an index of its frames. Truncate that index before the log, because doing
+        // so reads the headers of frames from the log.
         if let Some(frames) = &self.raft_frame_index {
             frames.truncate_to(position, |frame_position| {
                 let mut header = Vec::new();
@@ -147,9 +154,9 @@ impl MessageStore {
             })?;
         }
 
-        // Continue with an empty ring at `position`.
-        state.tail_cache_writer = self.tail_cache.reset(position);
-        state.segment_end_phy_offset =
+        // Continue appending at `position`, with an empty tail cache.
+        append_state.tail_cache_writer = self.tail_cache.reset(position);
+        append_state.segment_end_phy_offset =
             position - position % self.log.segment_size() + self.log.segment_size();
         self.preallocated_offset.store(position, Ordering::Relaxed);
         self.ongoing_write_end_phy_offset
@@ -188,29 +195,30 @@ impl MessageStore {
             .map_err(|e| StoreError::io("write", path, e))
     }
 
-    /// Makes the log of an empty store start at `position`, which must be the start of a segment.
-    /// Used by a slave whose master no longer has the beginning of its log.
+    /// Makes the log of an empty store start at `position`, which must be the start of a segment. A
+    /// slave uses this function if the beginning of its master's log has already been deleted.
     ///
     /// # Errors
     ///
     /// If the log is not empty, `position` is not a valid start, or on an I/O error.
     pub fn start_at(&self, position: u64) -> Result<(), StoreError> {
         let _resetting = self.commit_log_reset_lock.lock();
-        // Queues that remain from a former log end too early. Load them all, because
-        // `set_queue_end_lazily`, which corrects their ends afterwards, trusts unloaded queues.
+        // Queues that remain from a former log have outdated end offsets. After this call,
+        // `set_queue_end_lazily` corrects these offsets, but it assumes that unloaded queues are
+        // correct. So load all queues.
         self.queues.load_all()?;
 
         let _flushing = self.flush_lock.lock();
         let _writer = self.writer.lock();
-        let mut state = self.append_state.lock();
+        let mut append_state = self.append_state.lock();
 
         let has_content_in_files = self.log.last_end() > self.log.min_offset();
-        let ends_at_its_start = state.tail_cache_writer.next_phy_offset == self.log.min_offset();
-        if has_content_in_files && !ends_at_its_start {
+        let is_log_empty = append_state.tail_cache_writer.next_phy_offset == self.log.min_offset();
+        if has_content_in_files && !is_log_empty {
             return Err(StoreError::Invalid(format!(
                 "the log holds {}..{}",
                 self.log.min_offset(),
-                state.tail_cache_writer.next_phy_offset
+                append_state.tail_cache_writer.next_phy_offset
             )));
         }
         if !position.is_multiple_of(self.log.segment_size()) {
@@ -220,9 +228,12 @@ impl MessageStore {
             )));
         }
 
-        // Tell readers that positions change their meaning. If the log moves back, records that had
-        // expired will arrive again, so the queues must forget them.
+        // Increment `truncation_count`, by which readers detect that their log positions may be
+        // stale.
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
+
+        // If the start of the log moves back, the master will send records again that had already
+        // expired here. The queues must forget these records first.
         if position < self.log.min_offset() {
             self.queues.rewind_to(position)?;
         }
@@ -231,12 +242,12 @@ impl MessageStore {
         self.flush_state_file.begin(position)?;
         self.previous_run_end_phy_offset.store(0, Ordering::Release);
         self.log.clear(position)?;
-        // Without a file, the next start would treat the log as missing. If the file cannot be
-        // created now, the first write tries again.
+        // Create the first file now, because a broker that restarts without any file would treat
+        // the log as missing. If the file cannot be created now, the first write tries again.
         let _ = self.log.ensure(position);
         self.queues.light_queue_index.clear()?;
 
-        // Move all positions, and the ring, to the new start.
+        // Move all watermarks to the new start.
         for watermark in [
             &self.confirm_offset,
             &self.requested_confirm_offset,
@@ -249,16 +260,19 @@ impl MessageStore {
         ] {
             watermark.store(position, Ordering::Release);
         }
-        // A replica that dispatches from its log continues at the new start.
+        // Move the dispatch position too, unless it is `u64::MAX`, which means that the store does
+        // not dispatch by reading its log.
         if self.reput_from_offset.load(Ordering::Acquire) != u64::MAX {
             self.reput_from_offset.store(position, Ordering::Release);
         }
         self.debug_check();
 
         self.queues.set_obsolete_from(position);
-        state.tail_cache_writer = self.tail_cache.reset(position);
-        state.segment_end_phy_offset = position + self.log.segment_size();
-        state.messages_to_dispatch.clear();
+
+        // Continue appending at the new start, with an empty tail cache.
+        append_state.tail_cache_writer = self.tail_cache.reset(position);
+        append_state.segment_end_phy_offset = position + self.log.segment_size();
+        append_state.messages_to_dispatch.clear();
         Ok(())
     }
 
@@ -289,34 +303,35 @@ impl MessageStore {
         Ok(len)
     }
 
-    /// Appends exactly `len` bytes of the log, from `position` on, to `out`. They come from the
-    /// ring if it has all of them, and otherwise from a file.
+    /// Appends exactly `len` bytes of the log, from `position` on, to `out`. The bytes come from
+    /// the tail cache if it has all of them, and otherwise from the log's files.
     pub(crate) fn read_log(
         &self,
         position: u64,
         len: usize,
         out: &mut Vec<u8>,
     ) -> Result<(), StoreError> {
-        let start = out.len();
-        let is_in_ring = self
-            .tail_cache
-            .cursor()
-            .read(position, position + len as u64, |piece| {
-                out.extend_from_slice(piece)
-            });
-        if is_in_ring {
+        let original_len = out.len();
+        let is_in_tail_cache =
+            self.tail_cache
+                .cursor()
+                .read(position, position + len as u64, |piece| {
+                    out.extend_from_slice(piece)
+                });
+        if is_in_tail_cache {
             return Ok(());
         }
 
-        // The ring may have provided a part of the bytes. Replace that part, too.
-        out.truncate(start);
-        out.resize(start + len, 0);
+        // The tail cache may have appended some of the bytes before it failed. Discard them, and
+        // read the whole range from the files.
+        out.truncate(original_len);
+        out.resize(original_len + len, 0);
         let read_len = self
             .log
-            .read(position, &mut out[start..])
+            .read(position, &mut out[original_len..])
             .map_err(|e| StoreError::io("read", self.log.dir(), e))?;
         if read_len < len {
-            out.truncate(start);
+            out.truncate(original_len);
             return Err(StoreError::Invalid(format!(
                 "{len} bytes at {position} are not in the log"
             )));
@@ -398,16 +413,21 @@ impl MessageStore {
         }
     }
 
-    /// Returns start and end of each complete record in `from..to`, up to the first invalid bytes.
-    /// A record must start at `from`. The range of a blank record covers only its first eight
-    /// bytes, and the next record then starts in the next segment. Reads from disk, so it may
+    /// Returns the start and end position of each complete record in `from..to`. A record must
+    /// start at `from`. The scan stops at the first invalid bytes. Reads from disk, so it may
     /// block.
+    ///
+    /// A blank record pads the rest of a segment. Its returned range covers only its first eight
+    /// bytes, and the next record starts in the next segment.
     ///
     /// # Errors
     ///
     /// If the log cannot be read.
     pub fn record_ranges(&self, from: u64, to: u64) -> Result<Vec<(u64, u64)>, StoreError> {
         const BLOCK: usize = 1 << 20;
+        /// Each record begins with its size and a magic code. A blank record needs nothing else.
+        const RECORD_PREFIX_LEN: u64 = END_FILE_MIN_BLANK;
+
         let to = to.min(self.written_offset());
         let segment_size = self.log.segment_size();
 
@@ -417,12 +437,10 @@ impl MessageStore {
         let mut block = Vec::new();
         let mut block_start = from;
 
-        // Each record begins with its size and a magic code, which take `END_FILE_MIN_BLANK` bytes.
-        while position + END_FILE_MIN_BLANK <= to {
-            // Read the next block if the current one lacks the record's size and magic code.
-            if position < block_start
-                || position + END_FILE_MIN_BLANK > block_start + block.len() as u64
-            {
+        while position + RECORD_PREFIX_LEN <= to {
+            // Read a new block if the current block lacks the record's size and magic code.
+            let block_end = block_start + block.len() as u64;
+            if position < block_start || position + RECORD_PREFIX_LEN > block_end {
                 block.clear();
                 block_start = position;
                 let segment_end = position - position % segment_size + segment_size;
@@ -430,13 +448,13 @@ impl MessageStore {
                 self.read_log(position, len, &mut block)?;
             }
 
-            let segment_rest = segment_size - position % segment_size;
+            let bytes_left_in_segment = segment_size - position % segment_size;
             match record::peek(&block[(position - block_start) as usize..]) {
-                PeekResult::Blank { size } if size as u64 == segment_rest => {
-                    ranges.push((position, position + END_FILE_MIN_BLANK));
-                    position += segment_rest;
+                PeekResult::Blank { size } if size as u64 == bytes_left_in_segment => {
+                    ranges.push((position, position + RECORD_PREFIX_LEN));
+                    position += bytes_left_in_segment;
                 }
-                PeekResult::Record { size } if size as u64 <= segment_rest => {
+                PeekResult::Record { size } if size as u64 <= bytes_left_in_segment => {
                     if position + size as u64 > to {
                         break;
                     }

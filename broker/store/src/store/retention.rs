@@ -200,13 +200,15 @@ impl MessageStore {
         }
     }
 
-    /// Deletes expired segments, oldest first, at the configured hour, if the disk is too full, or
-    /// on request. Above the limit for forced deletion, the segments need not have expired. Returns
-    /// how many segments were deleted (upstream `CleanCommitLogService.deleteExpiredFiles`).
+    /// Deletes expired commit log segments, oldest first, and returns their number (upstream
+    /// `CleanCommitLogService.deleteExpiredFiles`).
+    ///
+    /// Deletion runs at the configured hour, when the disk is too full, or on request. If the disk
+    /// usage is above the limit for forced deletion, unexpired segments are deleted too.
     fn delete_segments(&self, now: i64) -> Result<usize, StoreError> {
         let percent = self.disk_percent();
         let is_deletion_hour = self.dynamic_config.deletes_at(self.clock.local_hour());
-        let is_over_limit = percent > self.dynamic_config.max_used_percent();
+        let is_disk_too_full = percent > self.dynamic_config.max_used_percent();
         let is_forced = self
             .dynamic_config
             .clean_forcibly_percent()
@@ -214,7 +216,7 @@ impl MessageStore {
         let is_requested = self
             .is_manual_cleanup_requested
             .swap(false, Ordering::AcqRel);
-        if !(is_deletion_hour || is_over_limit || is_forced || is_requested) {
+        if !(is_deletion_hour || is_disk_too_full || is_forced || is_requested) {
             return Ok(0);
         }
 
@@ -233,9 +235,11 @@ impl MessageStore {
                 runtime::thread::sleep(self.config.delete_commit_log_files_interval);
             }
 
-            // Sync the queues first: if a power cut took their units after the records are gone,
-            // the queues would restart below the offsets that consumers have read. If the sync
-            // fails, delete the segment anyway, because a full disk may be the cause.
+            // Sync the consume queues before deleting the segment. Otherwise a power cut could lose
+            // queue entries that can no longer be rebuilt from the log, and a queue would restart
+            // below the offsets that consumers have read.
+            //
+            // If the sync fails, delete the segment anyway, because a full disk may be the cause.
             if let Err(error) = self.sync_queues_up_to(segment_start + self.log.segment_size()) {
                 tracing::warn!(
                     error = error_chain(&error),
@@ -243,13 +247,15 @@ impl MessageStore {
                 );
             }
 
-            // The log may have got a new start meanwhile, so check under the lock that this is
-            // still its oldest segment. A Raft log must save its new first entry before the
-            // deletion. The only segment of a log is never deleted.
+            // The log may have been reset to a new start meanwhile. So check under the lock that
+            // the segment is still the oldest. In a Raft log, `compact_frames` then saves which
+            // entries are about to be deleted, or returns false if the segment must stay.
             let _resetting = self.commit_log_reset_lock.lock();
             if self.log.min_offset() != segment_start || !self.compact_frames()? {
                 break;
             }
+
+            // `remove_first` returns false for the only segment of the log, which is never deleted.
             if !self.log.remove_first()? {
                 break;
             }

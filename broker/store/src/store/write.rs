@@ -64,21 +64,23 @@ impl MessageStore {
         dispatch_limit > previous_limit
     }
 
-    /// One round of [`MessageStore::drive`]: writes the appended records, dispatches those that may
-    /// become visible, and calls the listeners. Returns false if there was nothing to do, or if the
-    /// round failed.
+    /// Runs one round of [`MessageStore::drive`]. It writes the appended records to the log's
+    /// files, dispatches to the queues the records that may become visible, and calls the
+    /// listeners.
+    ///
+    /// Returns false if there was nothing to do, or if the round failed.
     pub(super) fn write_round(&self, writer: &mut CommitLogWriterState) -> bool {
         if !self.has_work() {
             return false;
         }
 
-        // Take over everything that was appended so far: the records to dispatch, the end of the
-        // log, and the newest store timestamp.
-        let written = self.written_offset.load(Ordering::Acquire);
-        let (end, timestamp) = {
+        // Move the newly appended records to the writer's batch. Under the same lock, read the end
+        // of the log and the newest store timestamp.
+        let written_end = self.written_offset.load(Ordering::Acquire);
+        let (appended_end, last_store_timestamp) = {
             let mut state = self.append_state.lock();
-            // If the last round failed because the disk was full, its batch is still there. Add the
-            // new records after it.
+            // If the last round failed because the disk was full, the batch still has the records
+            // of that round. The new records must follow them.
             if writer.dispatch_batch.is_empty() {
                 std::mem::swap(&mut writer.dispatch_batch, &mut state.messages_to_dispatch);
             } else {
@@ -93,19 +95,19 @@ impl MessageStore {
         };
 
         // There is nothing to write if this round only has to dispatch newly confirmed records.
-        if end > written {
-            if let Err(error) = self.write(written, end) {
+        if appended_end > written_end {
+            if let Err(error) = self.write(written_end, appended_end) {
                 self.write_failed(error);
                 return false;
             }
             debug_assert_eq!(
                 self.written_offset(),
-                written,
+                written_end,
                 "one thread writes at a time"
             );
             self.last_written_store_timestamp
-                .store(timestamp, Ordering::Release);
-            self.written_offset.store(end, Ordering::Release);
+                .store(last_store_timestamp, Ordering::Release);
+            self.written_offset.store(appended_end, Ordering::Release);
         }
 
         if let Err(error) = self.dispatch(writer) {
@@ -114,29 +116,30 @@ impl MessageStore {
         }
 
         self.debug_check();
-        self.wake_background(end);
+        self.wake_background(appended_end);
         self.notify_watermarks();
         true
     }
 
-    /// Writes `from..to` from the ring to the log's files, one segment at a time, with `pwritev`.
+    /// Writes the log range `from..to` from the in-memory tail cache to the log's files, one
+    /// segment at a time, with `pwritev`.
     pub(super) fn write(&self, mut from: u64, to: u64) -> Result<(), StoreError> {
         while from < to {
             let segment = self.log.ensure(from)?;
             let end = to.min(segment.end());
 
-            // Zeros are written ahead of the log, and must not overwrite these records. So first
-            // announce where this write ends, and only then check where zeros are being written. If
-            // the ranges overlap, wait for the zeros by taking their lock (see "Zero fill" in the
-            // parent module).
+            // Another thread fills the file with zeros ahead of the log's end, and must not
+            // overwrite these records. So first announce where this write ends, and only then check
+            // where the zero fill starts. If the two ranges overlap, take `zero_fill_lock`, which
+            // waits for the zero fill to finish (see "Zero fill" in the parent module).
             self.ongoing_write_end_phy_offset
                 .store(end, Ordering::Relaxed);
             fence(Ordering::SeqCst);
-            let _zeroing = (self.zero_fill_start_phy_offset.load(Ordering::Relaxed) < end)
+            let _zero_fill_guard = (self.zero_fill_start_phy_offset.load(Ordering::Relaxed) < end)
                 .then(|| self.zero_fill_lock.lock());
 
-            // Pass the ring's chunks to the kernel without a copy. A call may write only a part of
-            // them, so continue after what it has written.
+            // Pass the tail cache's chunks to the kernel without copying them. `write_at` may write
+            // only some of the bytes, so repeat it for the rest.
             let chunks = self.tail_cache.cursor().chunks(from, end);
             while from < end {
                 let mut slices: SmallVec<[IoSlice<'_>; 8]> = SmallVec::new();
@@ -226,39 +229,43 @@ impl MessageStore {
         self.poison(error_chain(&error));
     }
 
-    /// Adds the records that may become visible to queues and index, raises the confirm offset, and
-    /// calls the arrival listeners.
+    /// Makes written records visible to consumers: adds them to their queues and to the index,
+    /// raises the confirm offset past them, and calls the arrival listeners.
     pub(super) fn dispatch(&self, writer: &mut CommitLogWriterState) -> Result<(), StoreError> {
-        // Records may become visible up to `limit`: as far as they are written and, if replication
-        // confirms them, as far as it has. The confirm offset never moves back.
-        let written = self.written_offset.load(Ordering::Acquire);
-        let is_confirm_external = self.is_confirm_set_by_replication.load(Ordering::Acquire);
-        let requested_limit = if is_confirm_external {
+        // Compute `limit`, the log position up to which records may become visible. The records
+        // must be written. If replication sets the confirm offset, it must also have confirmed
+        // them. `limit` is never below the current confirm offset.
+        let written_end = self.written_offset.load(Ordering::Acquire);
+        let is_confirmed_by_replication =
+            self.is_confirm_set_by_replication.load(Ordering::Acquire);
+        let requested_limit = if is_confirmed_by_replication {
             self.requested_confirm_offset
                 .load(Ordering::Acquire)
-                .min(written)
+                .min(written_end)
         } else {
-            written
+            written_end
         };
         let limit = requested_limit.max(self.confirm_offset.load(Ordering::Acquire));
 
-        // Leave exactly the records up to `limit` in the batch, and find the new confirm offset. A
-        // replica reads these records back from its log. A master has them from `append`, and holds
-        // back those that are not confirmed yet.
-        let reput_from = self.reput_from_offset.load(Ordering::Acquire);
-        let is_from_log = reput_from != u64::MAX;
+        // Make the batch hold exactly the records up to `limit`, and find the new confirm offset. A
+        // replica reads these records back from its log. On a master, `append` has already supplied
+        // the records, and those that are not confirmed yet are held back.
+        let read_back_from = self.reput_from_offset.load(Ordering::Acquire);
+        // On a master, the position is `u64::MAX`, because nothing is read back.
+        let is_from_log = read_back_from != u64::MAX;
         let new_confirm_offset = if is_from_log {
-            let end = self.arrivals_from_log(reput_from, limit, &mut writer.dispatch_batch)?;
+            let end = self.arrivals_from_log(read_back_from, limit, &mut writer.dispatch_batch)?;
             self.reput_from_offset.store(end, Ordering::Release);
             end
-        } else if is_confirm_external || !writer.messages_awaiting_confirm.is_empty() {
+        } else if is_confirmed_by_replication || !writer.messages_awaiting_confirm.is_empty() {
             self.select_confirmed(writer, limit)
         } else {
             limit
         };
 
-        // In a plain log, the confirm offset may stay below a limit that lies inside a record.
-        // Remember the limit, so that `has_work` does not ask for the same dispatch again.
+        // In a log without Raft frames, `limit` may lie inside a record, and the confirm offset
+        // then stays below `limit`. Remember `limit`, so that `has_work` does not mistake this gap
+        // for unfinished work.
         if self.raft_frame_index.is_none() {
             self.last_dispatch_limit_phy_offset
                 .store(limit, Ordering::Release);
@@ -267,8 +274,9 @@ impl MessageStore {
         let has_hidden_records =
             self.push_to_queues(&writer.dispatch_batch, new_confirm_offset, is_from_log)?;
         if let Some(last) = writer.dispatch_batch.last() {
-            // Replicated records did not pass through `append`. Keep its timestamp current, so that
-            // store timestamps do not decrease if this broker becomes master.
+            // Replicated records did not pass through `append`, which normally updates
+            // `last_store_timestamp`. Update it here, so that store timestamps do not decrease if
+            // this broker becomes master.
             if is_from_log {
                 let mut state = self.append_state.lock();
                 state.last_store_timestamp = state.last_store_timestamp.max(last.store_timestamp);
@@ -278,8 +286,8 @@ impl MessageStore {
         }
         self.submit_to_index(&writer.dispatch_batch);
 
-        // The records become visible before the listeners hear of them. Listeners get only the
-        // records that are in a queue.
+        // Make the records visible before calling the listeners. The listeners do not get the
+        // hidden records, which are in no queue.
         self.confirm_offset
             .store(new_confirm_offset, Ordering::Release);
         if has_hidden_records {
@@ -325,42 +333,45 @@ impl MessageStore {
         }
     }
 
-    /// Adds the records of a batch, which lie below `confirm`, to their queues. `is_from_log` says
-    /// that the records were replicated, not appended here. Returns whether the batch has records
-    /// that consumers and listeners must not see.
+    /// Adds the records of a batch to their queues. Returns whether the batch has hidden records,
+    /// which consumers and listeners must not see.
+    ///
+    /// All records must lie below `confirm_offset`. `is_from_log` is true if the records were
+    /// replicated and read back from the log, and false if this broker appended them.
     #[inline]
     fn push_to_queues(
         &self,
         batch: &[DispatchedMessage],
-        confirm: u64,
+        confirm_offset: u64,
         is_from_log: bool,
     ) -> Result<bool, StoreError> {
         let mut has_hidden_records = false;
         for arrival in batch {
             debug_assert!(
-                arrival.phy_offset < confirm,
+                arrival.phy_offset < confirm_offset,
                 "queues get only confirmed records"
             );
             has_hidden_records |= !arrival.in_consume_queue;
 
             let queue = &arrival.queue;
             let offset = arrival.queue_offset;
-            let unit = recovery::queue_unit(arrival);
+            let queue_entry = recovery::queue_unit(arrival);
 
-            // A record that removes a light queue has the offset `REMOVED`. It is hidden, but the
-            // index of the light queues needs it. Other hidden records, such as half messages,
-            // enter no queue.
+            // Hidden records, such as half messages, enter no queue. The exception is a record that
+            // removes a light queue, which has the offset `REMOVED`: the index of the light queues
+            // needs that record.
             if queue.is_light_queue && (arrival.in_consume_queue || offset == REMOVED) {
                 self.queues
-                    .push_light(queue, offset, unit, arrival.store_timestamp);
+                    .push_light(queue, offset, queue_entry, arrival.store_timestamp);
             } else if arrival.in_consume_queue {
-                self.queues.push(queue, offset, unit)?;
+                self.queues.push(queue, offset, queue_entry)?;
             } else {
                 continue;
             }
 
-            // A replicated record did not take its offset from this queue's counter, so move the
-            // counter past it, in case this broker appends later.
+            // A replicated record got its queue offset from the master, so the queue's own counter
+            // for the next offset has not advanced. Advance the counter now, in case this broker
+            // becomes master.
             if is_from_log {
                 self.queues.sync_next_offset(queue);
             }
@@ -383,9 +394,11 @@ impl MessageStore {
         }
     }
 
-    /// Reads the complete records in `from..limit` back from the log, and adds their entries for
-    /// queues and index to `out`. Returns the position at which the next call must continue. In a
-    /// Raft log, a call may stop early, after about [`MAX_ARRIVALS_PER_ROUND`] records.
+    /// Reads the complete records in `from..limit` back from the log. For each record, adds to
+    /// `out` the entries that the queues and the index need. Returns the position at which the next
+    /// call must continue.
+    ///
+    /// In a Raft log, a call may stop early, after about [`MAX_ARRIVALS_PER_ROUND`] records.
     pub(super) fn arrivals_from_log(
         &self,
         from: u64,
@@ -396,17 +409,22 @@ impl MessageStore {
         let mut bytes = Vec::new();
 
         while position + END_FILE_MIN_BLANK <= limit {
-            // The first eight bytes show whether a frame, a blank record or a record starts here.
+            // The first eight bytes show what starts here: a Raft frame, the blank padding at the
+            // end of a segment, or a record.
             bytes.clear();
             self.read_log(position, 8, &mut bytes)?;
-            let segment_rest = self.log.segment_size() - position % self.log.segment_size();
+            let bytes_left_in_segment =
+                self.log.segment_size() - position % self.log.segment_size();
 
-            // In a Raft log, step into a complete frame with records, and over any other frame.
+            // A Raft log wraps its records in frames. If a frame contains records, skip only its
+            // header, so that the next iterations read the records. Skip any other frame entirely.
             if begins_frame(&bytes) && position + FRAME_HEADER as u64 <= limit {
                 bytes.clear();
                 self.read_log(position, FRAME_HEADER, &mut bytes)?;
                 let frame = RaftFrameHeader::parse(&bytes)
-                    .filter(|f| f.phy_offset == position && u64::from(f.frame_len) <= segment_rest)
+                    .filter(|f| {
+                        f.phy_offset == position && u64::from(f.frame_len) <= bytes_left_in_segment
+                    })
                     .ok_or_else(|| StoreError::Damaged(format!("no entry starts at {position}")))?;
                 if frame.end() > limit || out.len() >= MAX_ARRIVALS_PER_ROUND {
                     break;
@@ -419,14 +437,15 @@ impl MessageStore {
             }
 
             match record::peek(&bytes) {
-                PeekResult::Blank { size } if size as u64 == segment_rest => {
-                    // The padding may not have arrived completely yet.
-                    if position + segment_rest > limit {
+                PeekResult::Blank { size } if size as u64 == bytes_left_in_segment => {
+                    // The padding extends to the end of the segment. Stop if that is beyond
+                    // `limit`.
+                    if position + bytes_left_in_segment > limit {
                         break;
                     }
-                    position += segment_rest;
+                    position += bytes_left_in_segment;
                 }
-                PeekResult::Record { size } if size as u64 <= segment_rest => {
+                PeekResult::Record { size } if size as u64 <= bytes_left_in_segment => {
                     if position + size as u64 > limit {
                         break;
                     }

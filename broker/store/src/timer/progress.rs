@@ -183,9 +183,12 @@ pub struct TimerProgressFiles {
 }
 
 impl TimerProgressFiles {
-    /// Opens the files in `dir`, and returns them with the stored progress. `checkpoint` is the
-    /// current content of `config/timercheck`. The progress is `None` if it is missing or damaged,
-    /// or if Apache's broker has used the store since it was saved.
+    /// Opens the two progress files in `dir`, and returns them with the stored progress. The
+    /// progress is `None` if it is missing or damaged, or if Apache's broker has used the store
+    /// since the progress was saved.
+    ///
+    /// `checkpoint` is the current content of `config/timercheck`, the timer checkpoint of Apache's
+    /// broker.
     ///
     /// # Errors
     ///
@@ -199,7 +202,8 @@ impl TimerProgressFiles {
         let newest_path = dir.join("newest");
         let synced_path = dir.join("synced");
 
-        // `newest` is never synced, so only `synced` can be trusted after a power cut.
+        // The file `newest` is never synced, so only the file `synced` can be trusted after a power
+        // cut.
         let bytes = if power_lost {
             DoubleBufferedFile::read(&synced_path).or_else(|e| match e.kind() {
                 io::ErrorKind::InvalidData => Ok(None),
@@ -213,15 +217,15 @@ impl TimerProgressFiles {
             }
         };
 
-        // The progress is followed by a copy of `config/timercheck` from the time when it was
-        // saved. If the checkpoint differs now, Apache's broker has run since, and the progress is
-        // stale.
-        let upstream_checkpoint =
+        // Each file holds the progress, followed by a copy of Apache's checkpoint from the time of
+        // saving. If the current checkpoint differs from that copy, Apache's broker has run since,
+        // and the progress is stale.
+        let apache_checkpoint =
             checkpoint.map_or([0; TimerCheckpoint::LEN], TimerCheckpoint::encode);
         let progress = bytes
             .filter(|bytes| {
                 bytes.len() == NEWEST_LEN
-                    && bytes[TimerDeliveryProgress::LEN..] == upstream_checkpoint
+                    && bytes[TimerDeliveryProgress::LEN..] == apache_checkpoint
             })
             .and_then(|bytes| TimerDeliveryProgress::decode(&bytes));
 
@@ -234,7 +238,7 @@ impl TimerProgressFiles {
         let files = Self {
             latest_unsynced_file: newest_file,
             synced_file: DoubleBufferedFile::new(synced_path),
-            encoded_apache_checkpoint: upstream_checkpoint,
+            encoded_apache_checkpoint: apache_checkpoint,
         };
         Ok((files, progress))
     }

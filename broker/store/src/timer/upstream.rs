@@ -97,9 +97,11 @@ impl ApacheTimerWheelFiles {
     }
 
     /// Returns the messages that Apache's broker has not delivered, and the time before which all
-    /// messages are delivered. That time is `read_time_ms`, from Apache's checkpoint, rounded down
-    /// to the start of its slot. `read_record` returns the entry for the timer topic's record with
-    /// a given position and size, or `None` if the log lacks that record.
+    /// messages are delivered. The returned time is `read_time_ms`, from Apache's checkpoint,
+    /// rounded down to the start of its slot.
+    ///
+    /// `read_record` reads the timer topic's record with a given log position and size, and returns
+    /// the index entry for that record. It returns `None` if the commit log lacks the record.
     ///
     /// # Errors
     ///
@@ -110,12 +112,12 @@ impl ApacheTimerWheelFiles {
         read_record: &dyn Fn(u64, u32) -> Option<TimerIndexEntry>,
     ) -> io::Result<(Vec<TimerIndexEntry>, i64)> {
         // The wheel is needed only to infer the precision, which is the length of a slot.
-        let slots = self.slots()?;
-        let precision = precision_of(&slots, read_time_ms);
+        let slot_numbers = self.slots()?;
+        let precision = precision_of(&slot_numbers, read_time_ms);
         let read_time_ms = read_time_ms.div_euclid(precision).saturating_mul(precision);
         let is_pending = |slot_number: i64| slot_number.saturating_mul(precision) >= read_time_ms;
 
-        let mut units = Vec::new();
+        let mut pending_entries = Vec::new();
         let mut missing_count = 0;
         // Take the messages from the timer log, because the wheel may be incomplete:
         // `TimerMessageStore.shutdown` does not flush it.
@@ -125,16 +127,17 @@ impl ApacheTimerWheelFiles {
             }
 
             // A message that is due too far ahead for the wheel waits in an earlier slot, from
-            // where it is rolled forward. Only its record has its real due time.
+            // where it is rolled forward. Its unit has the time of that slot, so the real due time
+            // must be read from its record.
             if unit.is_rolled {
                 match read_record(unit.phy_offset, unit.size) {
-                    Some(entry) => units.push(entry),
+                    Some(entry) => pending_entries.push(entry),
                     None => missing_count += 1,
                 }
                 return;
             }
 
-            units.push(TimerIndexEntry {
+            pending_entries.push(TimerIndexEntry {
                 due_ms: unit.due_ms,
                 phy_offset: unit.phy_offset,
                 size: unit.size,
@@ -153,11 +156,11 @@ impl ApacheTimerWheelFiles {
                 "messages that wait in the timer wheel are gone from the log"
             );
         }
-        Ok((units, read_time_ms))
+        Ok((pending_entries, read_time_ms))
     }
 
-    /// The times of all slots of the wheel that are in use, as they are stored: divided by the
-    /// precision. Empty if there is no wheel.
+    /// Returns the slot number of each slot of the wheel that is in use. A slot number is the
+    /// slot's time divided by the precision. Returns an empty list if there is no wheel file.
     fn slots(&self) -> io::Result<Vec<i64>> {
         let file = match File::open(self.wheel_path()) {
             Ok(file) => file,
@@ -169,7 +172,7 @@ impl ApacheTimerWheelFiles {
         // a slot. `NXIO` means that no data follows. After any other error, just read on.
         let length = file.metadata()?.len();
         let mut position = 0;
-        let mut slots = Vec::new();
+        let mut slot_numbers = Vec::new();
         let mut buffer = vec![0; SLOT * 2048];
         while position < length {
             match rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(position)) {
@@ -183,14 +186,14 @@ impl ApacheTimerWheelFiles {
                 break;
             }
 
-            // A slot begins with its time, which is positive only if the slot is in use.
-            let times = buffer[..read_len]
+            // A slot begins with its slot number, which is positive only if the slot is in use.
+            let numbers = buffer[..read_len]
                 .chunks_exact(SLOT)
                 .filter_map(|slot| i64_at(slot, 0));
-            slots.extend(times.filter(|time| *time > 0));
+            slot_numbers.extend(numbers.filter(|number| *number > 0));
             position += read_len as u64;
         }
-        Ok(slots)
+        Ok(slot_numbers)
     }
 
     /// Calls `visit` with each unit of the timer log. A file's units end at the first bytes that
@@ -219,8 +222,8 @@ impl ApacheTimerWheelFiles {
         Ok(())
     }
 
-    /// Replaces the timer log, the wheel and the checkpoint with new files that hold the waiting
-    /// messages of the index. Returns the new checkpoint.
+    /// Replaces the timer log, the wheel and the checkpoint of Apache's broker with new files. The
+    /// new files hold the messages that are waiting in `index`. Returns the new checkpoint.
     ///
     /// # Errors
     ///
@@ -232,18 +235,18 @@ impl ApacheTimerWheelFiles {
         params: &TimerWheelExportParams,
     ) -> io::Result<TimerCheckpoint> {
         let precision = params.precision_ms.max(1);
-        let now = params.now_ms.div_euclid(precision) * precision;
+        let current_slot_ms = params.now_ms.div_euclid(precision) * precision;
 
-        let mut log = self.replace_timer_log(params.timer_log_file_size)?;
-        let slots = log.push_waiting_messages(index, progress, params, now)?;
+        let mut timer_log = self.replace_timer_log(params.timer_log_file_size)?;
+        let slots = timer_log.push_waiting_messages(index, progress, params, current_slot_ms)?;
 
         if let Some((phy_offset, size)) = params.last_record_location {
-            // Apache's broker takes its progress in the timer topic from the record that the last
-            // unit points to. So add a unit for the last indexed record. It belongs to a past time
-            // and to no slot's list, so it is never delivered.
+            // To find how far it has read the timer topic, Apache's broker looks at the record that
+            // the timer log's last unit points to. So add a unit for the last indexed record. This
+            // unit is never delivered, because its time is in the past and no slot links to it.
             let due_ms = progress.read_time_ms.div_euclid(precision) * precision - precision;
-            log.push(&TimerLogUnit {
-                previous_unit_position: -1,
+            timer_log.push(&TimerLogUnit {
+                previous_unit_position: -1, // No previous unit.
                 is_rolled: false,
                 is_delete: false,
                 written_at_ms: due_ms,
@@ -254,16 +257,21 @@ impl ApacheTimerWheelFiles {
             })?;
         }
 
-        let log_end = log.finish()?;
+        let timer_log_end = timer_log.finish()?;
         self.write_wheel(&slots)?;
 
-        // The checkpoint's read time is where Apache's broker continues. No message waits before
+        // Apache's broker resumes delivery at the checkpoint's read time. No message waits before
         // the first used slot, so the read time can advance to that slot, but not past the present.
-        let first_slot_ms = slots.keys().next().map_or(now, |time| time * precision);
+        let first_slot_ms = slots
+            .keys()
+            .next()
+            .map_or(current_slot_ms, |time| time * precision);
         let previous_checkpoint = self.checkpoint()?.unwrap_or_default();
         let checkpoint = TimerCheckpoint {
-            last_read_time_ms: progress.read_time_ms.max(first_slot_ms.min(now)),
-            timer_log_flush_pos: log_end,
+            last_read_time_ms: progress
+                .read_time_ms
+                .max(first_slot_ms.min(current_slot_ms)),
+            timer_log_flush_pos: timer_log_end,
             timer_queue_offset: progress.queue_offset,
             master_timer_queue_offset: progress.queue_offset,
             state_version: previous_checkpoint.state_version,
@@ -432,8 +440,11 @@ impl TimerLogWriter {
         }
     }
 
-    /// Writes a unit for each message of the index that is not delivered yet. Returns the slots by
-    /// their time divided by the precision. `now` is the start of the current slot.
+    /// Writes a timer log unit for each message in `index` that is not delivered yet. Returns the
+    /// wheel slots of these units by slot number, which is the slot's time divided by the
+    /// precision.
+    ///
+    /// `now` is the start of the current slot.
     fn push_waiting_messages(
         &mut self,
         index: &TimerIndex,
@@ -445,14 +456,16 @@ impl TimerLogWriter {
         let mut slots: BTreeMap<i64, WheelSlot> = BTreeMap::new();
 
         index.for_each(progress.read_time_ms, |entry| {
-            // Skip messages that are delivered, and records that Apache's broker will read from the
-            // log itself.
+            // Skip messages that are delivered. Also skip the records from `end_phy_offset` on,
+            // because Apache's broker will read those from the commit log itself.
             let is_delivered = progress.is_delivered(entry.due_ms, entry.phy_offset);
             if is_delivered || entry.phy_offset >= params.end_phy_offset {
                 return Ok(());
             }
 
             let (slot_ms, is_rolled) = params.slot(entry.due_ms, now);
+
+            // In a new slot, the position -1 means that there is no unit yet.
             let slot = slots
                 .entry(slot_ms.div_euclid(precision))
                 .or_insert(WheelSlot {
@@ -461,8 +474,8 @@ impl TimerLogWriter {
                     message_count: 0,
                 });
 
-            // A slot's units form a linked list, in which each points to the previous one. Append
-            // this unit to the list.
+            // A slot's units form a linked list, in which each unit points to the previous unit.
+            // Append this unit to the list.
             let is_delete = entry.kind == TimerRecordKind::Delete;
             let position = self.push(&TimerLogUnit {
                 previous_unit_position: slot.last_unit_position,
@@ -479,6 +492,8 @@ impl TimerLogWriter {
                 slot.first_unit_position = position;
             }
             slot.last_unit_position = position;
+
+            // A delete record cancels a message.
             slot.message_count += if is_delete { -1 } else { 1 };
             Ok(())
         })?;

@@ -53,7 +53,10 @@ struct CachedRemotingHeader {
 
 impl RemotingHeaderCache {
     /// Parses a header with the same result as [`RemotingHeaderView::parse_dialect`], but faster if
-    /// it resembles an earlier JSON header. Updates the cache for later calls.
+    /// the header resembles an earlier JSON header. Updates the cache for later calls.
+    ///
+    /// `strict_json` is a buffer, in which a header in fastjson's dialect is converted to plain
+    /// JSON.
     ///
     /// # Errors
     ///
@@ -71,8 +74,8 @@ impl RemotingHeaderCache {
         let slot = header.len() % CACHE_CAPACITY;
         let entry = &mut self.entries[slot];
 
-        // Fastest: the header repeats the cached send header. Only its opaque, queue id and born
-        // timestamp need to be read.
+        // Fastest case: the entry holds the header of a send request, and `header` repeats that
+        // header. Only the opaque, the queue id and the born timestamp need to be read.
         let queue_id_and_time = entry
             .send_header
             .as_ref()
@@ -90,11 +93,13 @@ impl RemotingHeaderCache {
             return Ok(view);
         }
 
-        // Next best: the header has the cached structure (only values differ, not their positions),
-        // so the cached index applies. After enough such headers, replace the cached send header,
-        // which evidently no longer matches.
+        // Second case: `header` has the same fields at the same positions as the cached header, so
+        // the cached index of fields applies.
         if let Some(view) = entry.view_if_same_structure(header) {
             entry.last_missed_header_len = 0;
+
+            // The cached send header did not match above. After enough such misses in a row,
+            // `header` replaces it.
             let should_replace_send_header = entry.count_send_miss();
             if should_replace_send_header {
                 let layout_id = next_layout_id(&mut self.cached_send_count, slot);
@@ -107,15 +112,15 @@ impl RemotingHeaderCache {
             return Ok(view.indexed(header, &entry.index));
         }
 
-        // Otherwise parse the header. If it is not plain JSON, leave it to the slow parser for
-        // fastjson's dialect.
+        // Slowest case: parse the whole header. A header that is not plain JSON goes to the parser
+        // for fastjson's dialect, and is not cached.
         let Ok(view) = RemotingHeaderView::parse_json(header, &mut self.last_header_field_index)
         else {
             return RemotingHeaderView::parse_dialect(serialize_type, header, strict_json);
         };
 
-        // Cache the header only if the previous miss had the same length, which suggests that the
-        // client repeats it.
+        // Cache the header only if the previous header that missed this entry had the same length.
+        // Equal lengths suggest that the client repeats the header.
         if header.len() <= MAX_CACHED_HEADER_LEN {
             if entry.last_missed_header_len == header.len() {
                 entry.cache_structure(header, &view, &self.last_header_field_index);
@@ -205,11 +210,11 @@ impl CachedRemotingHeader {
         Some(view)
     }
 
-    /// Replaces this entry with `header`, and records which of its bytes may differ in a later
-    /// header of the same structure.
+    /// Replaces this cache entry with `header`. Also records which bytes may differ in a later
+    /// header that has the same structure, that is, the same fields at the same positions.
     ///
-    /// The entry stays empty if the header has a remark, more ext fields than the index holds, or
-    /// an opaque that is not a short run of digits.
+    /// The entry is left empty if `header` cannot be cached: it has a remark, it has more ext
+    /// fields than `index` can hold, or its opaque does not consist of 1 to [`MAX_DIGITS`] digits.
     fn cache_structure(
         &mut self,
         header: &[u8],
@@ -222,22 +227,25 @@ impl CachedRemotingHeader {
         };
 
         let opaque = &header[index.opaque.range()];
-        let (Some(view), Some(fields)) = (view.without_ext(), index.fields()) else {
+        let (Some(view_without_ext), Some(fields)) = (view.without_ext(), index.fields()) else {
             return;
         };
         if !(1..=MAX_DIGITS).contains(&opaque.len()) || !opaque.iter().all(u8::is_ascii_digit) {
             return;
         }
 
-        // The opaque and the quoted values may change. Backslashes and quotes within a value must
-        // stay, because they determine where the value ends.
+        // In the mask, 0xFF marks a byte that is fixed, and 0 a byte that may differ. Only the
+        // opaque and the quoted values of ext fields may differ.
         self.fixed_byte_mask = vec![0xFF; header.len()];
         self.fixed_byte_mask[index.opaque.range()].fill(0);
-        for &[_, value] in fields {
-            // An unquoted number or boolean must stay as it is, since a change could move its end.
+        for &[_name, value] in fields {
+            // An unquoted number or boolean is fixed, because other bytes could end the value
+            // earlier.
             if !is_quoted(header, value) {
                 continue;
             }
+
+            // Quotes and backslashes are fixed, because they determine where the value ends.
             for position in value.range() {
                 let is_fixed = matches!(header[position], b'"' | b'\\');
                 self.fixed_byte_mask[position] = if is_fixed { 0xFF } else { 0 };
@@ -246,7 +254,7 @@ impl CachedRemotingHeader {
 
         self.header = header.to_vec();
         self.index = *index;
-        self.view = Some(view);
+        self.view = Some(view_without_ext);
     }
 }
 

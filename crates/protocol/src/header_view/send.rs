@@ -94,7 +94,8 @@ impl<'a> SendHeader<'a> {
     ///
     /// If a required field is missing or a value does not fit its type.
     pub fn parse(view: &RemotingHeaderView<'a>) -> Result<Self, CustomHeaderError> {
-        // A header that repeats the connection's cached one needs no parsing.
+        // Each connection caches a parsed send header. If this header matches the cached one, it
+        // needs no parsing.
         if let Some(header) = view
             .send_cache_hit
             .and_then(SendHeaderCacheHit::send_header)
@@ -260,8 +261,8 @@ impl SendResponseTemplate {
         }
     }
 
-    /// Appends the response for the message at `phy_offset`. The parts that vary are the opaque,
-    /// the end of the message id, the queue id and the queue offset.
+    /// Appends to `out` the response for the message at `phy_offset`. Only four values differ
+    /// between responses: the opaque, the end of the message id, the queue id and the queue offset.
     pub fn encode(
         &self,
         out: &mut BytesMut,
@@ -277,13 +278,14 @@ impl SendResponseTemplate {
         put_int(out, opaque);
         out.put_slice(&self.bytes_before_offset);
 
+        // Assemble the rest of the JSON header on the stack, and append it to `out` in one step.
         let mut tail = SendResponseSuffixBuffer {
             bytes: [0; SendResponseSuffixBuffer::LONGEST],
             len: 0,
         };
 
         // The message id ends with `phy_offset` as 16 hexadecimal digits, most significant first.
-        let digit = |index: usize| HEX[(phy_offset >> (60 - 4 * index)) as usize & 15];
+        let digit = |index: usize| HEX[(phy_offset >> (60 - 4 * index)) as usize & 0xF];
         tail.put(&std::array::from_fn::<u8, 16, _>(digit));
         tail.put(b"\",\"queueId\":\"");
         tail.put(itoa::Buffer::new().format(queue_id).as_bytes());
@@ -292,6 +294,7 @@ impl SendResponseTemplate {
         tail.put(b"\"}}");
 
         out.put_slice(&tail.bytes[..tail.len]);
-        end_frame(out, start, SerializeType::Json, 0);
+        let body_len = 0;
+        end_frame(out, start, SerializeType::Json, body_len);
     }
 }

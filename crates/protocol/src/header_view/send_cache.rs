@@ -95,11 +95,13 @@ impl SendFieldSpans {
 }
 
 impl CachedSendHeader {
-    /// Builds the cached form of a header. `opaque` and `fields` are the positions of its opaque
-    /// and of the keys and values of its ext fields.
+    /// Builds the cached form of a send header. `opaque` is the position of the opaque's value in
+    /// `header`. `fields` has the positions of the key and the value of each ext field.
     ///
-    /// Returns `None` if the header is not that of a send request, is invalid, repeats a field that
-    /// is read by position, or lacks a queue id or born timestamp that consists only of digits.
+    /// Returns `None` if the header cannot be cached, because:
+    /// - it is not a valid header of a send request,
+    /// - one of the fields in [`SendFieldSpans`] occurs twice, or
+    /// - its queue id or born timestamp is missing, or has characters other than digits.
     pub(super) fn learn(
         header: &[u8],
         view: &RemotingHeaderView<'_>,
@@ -115,11 +117,11 @@ impl CachedSendHeader {
         ) {
             return None;
         }
-        let send = SendHeader::parse(view).ok()?;
+        let send_header = SendHeader::parse(view).ok()?;
         let spans = SendFieldSpans::locate(header, view.code, fields)?;
 
-        // Later headers are read without a parser, so the queue id and the timestamp must consist
-        // only of digits.
+        // When a later header matches the cache, its queue id and born timestamp are read as plain
+        // digits. So check that both consist only of digits here.
         let queue_id = spans.queue_id?;
         let born_timestamp = spans.born_timestamp?;
         parse_digits(header, queue_id)?;
@@ -127,11 +129,12 @@ impl CachedSendHeader {
 
         // Unescape the properties once, and find the values in them that differ between messages.
         let mut properties = Vec::new();
-        send.properties.append_to(&mut properties);
+        send_header.properties.append_to(&mut properties);
         let raw_properties = spans.raw_properties.unwrap_or_default();
         let variable_properties = changing_values(header, raw_properties, &properties);
 
-        // Exclude everything that may change from the comparison with later headers.
+        // Later headers are compared with this header through a mask. Clear the mask for all bytes
+        // that may change between requests.
         let mut variable_fields = spans.unknown_fields;
         variable_fields.extend(variable_properties.iter().map(|(span, _)| *span));
         let mut fixed_byte_mask = vec![0xFF; header.len()];
@@ -150,16 +153,19 @@ impl CachedSendHeader {
             producer_group: spans.producer_group.unwrap_or_default(),
             default_topic: spans.default_topic.unwrap_or_default(),
             raw_properties,
-            // The cache outlives `header`, so it owns some texts, and leaves those empty that are
-            // read through the spans above.
+            // The cache outlives `header`, so it cannot borrow from it. The topic and the broker
+            // name are copied. The other texts are left empty here, because they are read from each
+            // request through the spans above.
             fixed_fields: SendHeader {
                 producer_group: EscapedHeaderText::default(),
-                topic: Cow::Owned(send.topic.into_owned()),
+                topic: Cow::Owned(send_header.topic.into_owned()),
                 default_topic: EscapedHeaderText::default(),
                 properties: EscapedHeaderText::default(),
-                broker_name: send.broker_name.map(|name| Cow::Owned(name.into_owned())),
+                broker_name: send_header
+                    .broker_name
+                    .map(|name| Cow::Owned(name.into_owned())),
                 cache_hit: None,
-                ..send
+                ..send_header
             },
             unescaped_properties: properties,
             variable_properties,
@@ -267,45 +273,51 @@ fn parse_digits(header: &[u8], span: HeaderTextSpan) -> Option<i64> {
     parse_int(text)
 }
 
-/// Finds the values of [`CHANGING_PROPERTIES`] that contain no escapes. `raw` is the span of the
-/// properties in `header`, and `text` their unescaped form: `name 0x01 value 0x02` for each
-/// property.
+/// Finds the values of [`CHANGING_PROPERTIES`] in a JSON header. Values that contain escapes are
+/// left out.
 ///
-/// Returns each value's span in the header and its offset in `text`.
+/// `escaped_span` is the position of the properties in `header`. `unescaped` holds the same
+/// properties without escapes, as `name 0x01 value 0x02` for each property.
+///
+/// Returns each value's span in `header` and its offset in `unescaped`.
 fn changing_values(
     header: &[u8],
-    raw: HeaderTextSpan,
-    text: &[u8],
+    escaped_span: HeaderTextSpan,
+    unescaped: &[u8],
 ) -> Vec<(HeaderTextSpan, usize)> {
-    let raw_range = raw.range();
+    let escaped_range = escaped_span.range();
     let mut values = Vec::new();
 
-    // JSON escapes both separators, so a value without escapes of its own is exactly one run of
-    // bytes between two escapes. Examine each run.
-    let mut run_start = raw_range.start;
-    while run_start < raw_range.end {
-        let next_escape = header[run_start..raw_range.end]
+    // JSON escapes the separators 0x01 and 0x02. So a value without escapes of its own is exactly
+    // one run of bytes between two escapes. Examine each such run.
+    let mut run_start = escaped_range.start;
+    while run_start < escaped_range.end {
+        let next_escape = header[run_start..escaped_range.end]
             .iter()
             .position(|byte| *byte == b'\\');
-        let run_end = next_escape.map_or(raw_range.end, |distance| run_start + distance);
+        let run_end = next_escape.map_or(escaped_range.end, |distance| run_start + distance);
         let run = &header[run_start..run_end];
 
-        // Unescape everything before the run, to find the run's offset in `text`.
+        // Unescape everything before the run, to find the run's offset in `unescaped`.
         let mut prefix = Vec::new();
-        EscapedHeaderText::new(&header[raw_range.start..run_start], true).append_to(&mut prefix);
+        let has_escapes = true;
+        EscapedHeaderText::new(&header[escaped_range.start..run_start], has_escapes)
+            .append_to(&mut prefix);
         let offset = prefix.len();
 
-        // Keep the run if it appears unchanged in `text`, and is the whole value of a changing
-        // property: the name precedes it, and a separator or the end follows it.
-        let appears_unchanged = text.starts_with(&prefix) && text[offset..].starts_with(run);
-        let ends_value = text
+        // Keep the run if it appears unchanged in `unescaped`, and is the whole value of a changing
+        // property. A whole value comes directly after the property's name, and ends at a separator
+        // or at the end of the properties.
+        let appears_unchanged =
+            unescaped.starts_with(&prefix) && unescaped[offset..].starts_with(run);
+        let ends_value = unescaped
             .get(offset + run.len())
             .is_none_or(|byte| *byte == PROPERTY_SEPARATOR);
         if appears_unchanged && ends_value && is_plain(run) && ends_with_changing_name(&prefix) {
             values.push((HeaderTextSpan::plain(run_start, run_end), offset));
         }
 
-        // Skip the escape: a backslash and one character, and four more digits after `\u`.
+        // Skip the escape after the run: `\uXXXX` has 6 bytes, and every other escape has 2.
         let is_unicode_escape = header.get(run_end + 1) == Some(&b'u');
         run_start = run_end + if is_unicode_escape { 6 } else { 2 };
     }

@@ -70,18 +70,19 @@ fn kind_of(key: &str) -> Option<NameKind> {
 }
 
 impl Namespace {
-    /// Qualifies the names in the ext fields of a request with the code `request`, and removes the
-    /// namespace fields so that the request can be forwarded.
+    /// Prefixes the topic and group names in a request with this namespace ("qualifies" them). Also
+    /// removes the ext fields that name the namespace, so that the request can be forwarded.
     ///
-    /// Two kinds of bodies contain names too: JSON bodies, and batches, in the properties of their
-    /// messages. For these, returns the qualified body. `None` means that the body stays as it is.
+    /// Names in `fields` are changed in place. Names also occur in JSON bodies, and in the message
+    /// properties of a batch. For such a body, this returns a qualified copy. `None` means that the
+    /// body stays as it is.
     ///
     /// # Errors
     ///
     /// If a body that contains names is malformed, or the request has too many names.
     pub fn qualify_request(
         &self,
-        request: i32,
+        request_code: i32,
         fields: &mut ExtFields,
         body: &[u8],
     ) -> Result<Option<Vec<u8>>, NamespaceError> {
@@ -90,22 +91,24 @@ impl Namespace {
 
         let mut qualifier = RequestQualifier {
             namespace: self,
-            request,
+            request: request_code,
             name_count: 0,
         };
         qualifier.qualify_fields(fields)?;
 
         // An ordinary send request also carries a batch if its `batch` field is true.
         let is_batch_flag = |(key, value): (&String, &String)| {
-            full_key(request, key) == "batch" && parse_bool(value.as_bytes())
+            full_key(request_code, key) == "batch" && parse_bool(value.as_bytes())
         };
         if body.is_empty() {
             Ok(None)
-        } else if JSON_REQUESTS.contains(&request) {
-            let mut value = json::parse(body).map_err(body_error)?;
-            qualifier.qualify_json(&mut value, None, None)?;
-            Ok(Some(json::to_string(&value).into_bytes()))
-        } else if request == code::SEND_BATCH_MESSAGE || fields.iter().any(is_batch_flag) {
+        } else if JSON_REQUESTS.contains(&request_code) {
+            let mut root = json::parse(body).map_err(body_error)?;
+            // The root value has no key that implies a kind of name, and no enclosing group.
+            let (name_kind, enclosing_group) = (None, None);
+            qualifier.qualify_json(&mut root, name_kind, enclosing_group)?;
+            Ok(Some(json::to_string(&root).into_bytes()))
+        } else if request_code == code::SEND_BATCH_MESSAGE || fields.iter().any(is_batch_flag) {
             qualifier.qualify_batch(body).map(Some)
         } else {
             Ok(None)

@@ -98,9 +98,9 @@ impl Namespace {
         }
     }
 
-    /// Returns a copy of `records` with the namespace removed from their topics and properties. No
-    /// record grows, and each keeps the stored checksum of its body. Trailing bytes that are not a
-    /// valid record are copied unchanged.
+    /// Returns a copy of the encoded `records`, with the namespace removed from their topics and
+    /// properties. No record grows, and the checksum of each body stays unchanged. Trailing bytes
+    /// that are not a valid record are copied unchanged.
     pub fn strip_records(&self, records: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(records.len());
         let mut rest = records;
@@ -108,16 +108,17 @@ impl Namespace {
             // A record starts with its size (4 bytes), and ends with the topic's length (1 or 2
             // bytes), the topic, the length of the properties (2 bytes) and the properties. Copy
             // everything before the topic's length unchanged.
-            let start = out.len();
-            let topic_len_bytes = if record.magic == MAGIC_V1 { 1 } else { 2 };
-            let tail_len = topic_len_bytes + record.topic.len() + 2 + record.properties.len();
+            let record_start = out.len();
+            let topic_len_width = if record.magic == MAGIC_V1 { 1 } else { 2 };
+            let tail_len = topic_len_width + record.topic.len() + 2 + record.properties.len();
             out.extend_from_slice(&rest[..record.size - tail_len]);
 
-            // Write the stripped topic. Its length field keeps the width that the magic number
-            // implies.
+            // Write the topic without its namespace. The topic's length field keeps its width of 1
+            // or 2 bytes.
             let stripped = std::str::from_utf8(record.topic).map(|topic| self.strip(topic));
             let topic = stripped.as_deref().map_or(record.topic, str::as_bytes);
-            out.extend_from_slice(&(topic.len() as u16).to_be_bytes()[2 - topic_len_bytes..]);
+            let topic_len_field = (topic.len() as u16).to_be_bytes();
+            out.extend_from_slice(&topic_len_field[2 - topic_len_width..]);
             out.extend_from_slice(topic);
 
             // Write the properties after a placeholder for their length.
@@ -129,11 +130,12 @@ impl Namespace {
 
             // Fill in the length of the properties and the size of the record, which are known only
             // now.
-            let size = out.len() - start;
+            let record_size = out.len() - record_start;
             let properties_len = out.len() - properties_start;
             out[properties_start - 2..properties_start]
                 .copy_from_slice(&(properties_len as u16).to_be_bytes());
-            out[start..start + 4].copy_from_slice(&(size as u32).to_be_bytes());
+            out[record_start..record_start + 4]
+                .copy_from_slice(&(record_size as u32).to_be_bytes());
 
             rest = &rest[record.size..];
         }

@@ -25,35 +25,38 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.run_follow_ups()
     }
 
-    /// Proposes the frames that are waiting in the gate. They are proposed in batches of about one
-    /// message each, so that the library never holds more than one batch in memory.
+    /// Proposes the frames that are waiting in the gate. The *gate* gives each frame its term and
+    /// index when the send path appends the frame to the log.
+    ///
+    /// The frames are proposed in batches that each fill about one Raft message, so that the Raft
+    /// library never holds more than one batch in memory.
     ///
     /// If a batch cannot be proposed, that batch and all later frames are truncated from the log.
     pub(super) fn propose_frames(&mut self) -> Result<(), RaftMemberError> {
         let mut frames = std::mem::take(&mut self.sequenced_entries_buffer);
         self.gate.take(&mut frames);
 
-        let mut rest = &frames[..];
-        while let Some(first) = rest.first() {
-            let (batch, later_frames) = rest.split_at(batch_len(rest));
+        let mut unproposed_frames = &frames[..];
+        while let Some(first_frame) = unproposed_frames.first() {
+            let (batch, later_frames) = unproposed_frames.split_at(batch_len(unproposed_frames));
             let mut proposal = Message::default();
             proposal.set_msg_type(MessageType::MsgPropose);
             proposal.from = self.id;
             proposal.set_entries(batch.iter().map(to_entry).collect::<Vec<_>>().into());
 
-            // The gate has already assigned a term and an index to each frame, so propose the batch
-            // only if the library would assign the same ones.
+            // Propose the batch only if the Raft library would assign the same term and index that
+            // the gate has assigned.
             let leads_term = self
                 .leadership
-                .is_some_and(|leadership| leadership.term == first.term);
+                .is_some_and(|leadership| leadership.term == first_frame.term);
             let is_accepted = leads_term
-                && self.raw_node.raft.raft_log.last_index() + 1 == first.index
+                && self.raw_node.raft.raft_log.last_index() + 1 == first_frame.index
                 && self.raw_node.raft.step(proposal).is_ok();
             if !is_accepted {
-                // Indices have no gaps, so neither this batch nor any later frame can become an
-                // entry. Close the gate while they are truncated.
+                // Raft indices must have no gaps, so no later frame can become an entry either.
+                // Close the gate while this batch and the later frames are truncated.
                 self.gate.close(RaftProposalRejection::Paused);
-                self.drop_frames(rest)?;
+                self.drop_frames(unproposed_frames)?;
 
                 let may_reopen_gate = self.leadership.is_some()
                     && self.has_enabled_proposals
@@ -65,8 +68,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             }
 
             self.entries_being_proposed.extend(batch);
-            self.advance(None)?;
-            rest = later_frames;
+            let received_entries = None;
+            self.advance(received_entries)?;
+            unproposed_frames = later_frames;
         }
 
         // Keep the buffer's allocation for the next call.
@@ -110,8 +114,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.pending_actions.truncated_phy_offset = Some(lowest_position);
     }
 
-    /// Writes new entries, replacing any that the log has from `first_index` on. On the leader
-    /// their frames are already in the log; on a follower they are in `received`.
+    /// Writes new Raft entries to the log. They replace any existing entries from `first_index` on.
+    ///
+    /// The bytes of each entry are its *frame*. On the leader, the frames are already in the log.
+    /// On a follower, the frames are in `received`.
     pub(super) fn write_entries(
         &mut self,
         first_index: u64,
@@ -125,8 +131,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return self.write_as_leader(entries);
         }
 
-        // A follower appends the received frames, skipping the entries before `first_index`, which
-        // its log already has.
+        // A follower appends the received frames. It skips the entries before `first_index`,
+        // because its log already has them.
         let received = received.ok_or(RaftMemberError::State(
             "raft accepted entries that were not received",
         ))?;
@@ -171,8 +177,11 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Adopts the proposed frame of each entry, or appends a frame for an entry that Raft itself
-    /// has created.
+    /// Writes the leader's new Raft entries to its log.
+    ///
+    /// Most entries were proposed for a frame that the send path has already appended. Such a frame
+    /// is only *adopted* as the next entry of the Raft log. For any other entry, a new frame is
+    /// appended.
     #[inline]
     fn write_as_leader(&mut self, entries: &[Entry]) -> Result<(), RaftMemberError> {
         let store = self.raw_node.mut_store();
@@ -187,8 +196,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 continue;
             }
 
-            // An entry without a proposed frame is a membership change or an empty entry, and has
-            // no frame in the log yet.
+            // This entry was not proposed for a frame, so it is a membership change or an empty
+            // entry. Append a frame for it.
             match self.pending_change.take() {
                 Some(change) if entry.get_entry_type() == EntryType::EntryConfChange => {
                     store.log.append_own(

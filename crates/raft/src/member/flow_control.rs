@@ -36,17 +36,17 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Sets how many messages may be in flight to the follower `to`.
+    /// Sets how many append messages may be in flight to a follower.
     ///
-    /// The library counts messages, not bytes, and fills the whole window at once. A follower that
-    /// lacks more than one full message therefore gets a narrow window, which limits how much the
-    /// leader reads in one go.
-    pub(super) fn limit_inflight(&mut self, to: u64) {
+    /// The Raft library limits the number of messages in flight, not their bytes, and sends as many
+    /// messages at once as the limit allows. So a follower that lags by more than one full message
+    /// gets a low limit. This bounds how much of the log the leader reads at once.
+    pub(super) fn limit_inflight(&mut self, follower_id: u64) {
         let Some(next_index) = self
             .raw_node
             .raft
             .prs()
-            .get(to)
+            .get(follower_id)
             .map(|progress| progress.next_idx)
         else {
             return;
@@ -71,6 +71,6 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         };
         self.raw_node
             .raft
-            .adjust_max_inflight_msgs(to, max_inflight);
+            .adjust_max_inflight_msgs(follower_id, max_inflight);
     }
 }

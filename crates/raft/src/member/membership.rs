@@ -11,9 +11,9 @@ use crate::entry::{
 use crate::gate::RaftProposalRejection;
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
-    /// Proposes one membership change and returns its index. The change is in force when
-    /// [`RaftPendingActions::new_membership`](super::RaftPendingActions::new_membership) reports
-    /// it.
+    /// Proposes one membership change and returns the index of its log entry. The change is in
+    /// force once [`RaftPendingActions::new_membership`](super::RaftPendingActions::new_membership)
+    /// reports it.
     ///
     /// The inner error rejects only this request. The outer error means that the member must stop.
     pub fn propose(
@@ -24,16 +24,17 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return Ok(Err(error));
         }
 
-        // Close the gate and propose the frames that already have an index, so that the change can
-        // take the next index. The gate reopens after the change is written.
+        // The proposal gate assigns indexes to new entries. Close the gate and propose the entries
+        // (frames) that already have an index, so that the change can take the next index. The gate
+        // reopens after the change is written.
         self.gate.close(RaftProposalRejection::Paused);
         self.propose_frames()?;
         if self.leadership.is_none() {
             return Ok(Err(RaftAdminRequestError::NotLeader));
         }
 
-        // The library sees only the type of the change and the member's id. `advance` writes the
-        // whole change to the log from `pending_change`.
+        // The `raft` crate is given only the type of the change and the member's id. `advance`
+        // takes the complete change from `pending_change` and writes it to the log.
         let index = self.raw_node.raft.raft_log.last_index() + 1;
         let proposal = to_conf_change(&change);
         self.pending_change = Some(change);
@@ -63,7 +64,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             .map_or(&NOBODY, |(_, conf)| conf)
     }
 
-    /// Checks whether this member may propose `change` now.
+    /// Checks whether this member may propose `change` now. `RaftAdminRequestError::Member` means
+    /// that the change is invalid for the member that it names.
     fn check_change(&self, change: &RaftMembershipChange) -> Result<(), RaftAdminRequestError> {
         if self.leadership.is_none() || !self.has_enabled_proposals {
             return Err(RaftAdminRequestError::NotLeader);
@@ -74,34 +76,38 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         }
 
         let conf = self.conf();
-        let id = change.id();
+        let target_id = change.id();
         let next_conf = conf.after(change);
         match change {
             RaftMembershipChange::AddLearner { address, .. } => {
                 let has_room = next_conf.voters.len() + next_conf.learners.len() <= MAX_MEMBERS;
-                if conf.contains(id) || id == 0 || !has_room || address.len() > MAX_ADDRESS {
-                    return Err(RaftAdminRequestError::Member(id));
+                if conf.contains(target_id)
+                    || target_id == 0
+                    || !has_room
+                    || address.len() > MAX_ADDRESS
+                {
+                    return Err(RaftAdminRequestError::Member(target_id));
                 }
             }
             RaftMembershipChange::Promote { .. } => {
-                let progress = match raft.prs().get(id) {
-                    Some(progress) if conf.learners.contains(&id) => progress,
-                    _ => return Err(RaftAdminRequestError::Member(id)),
+                let progress = match raft.prs().get(target_id) {
+                    Some(progress) if conf.learners.contains(&target_id) => progress,
+                    _ => return Err(RaftAdminRequestError::Member(target_id)),
                 };
 
-                // As a voter, the learner counts toward the majority, so it must be able to
-                // acknowledge soon.
+                // Once promoted, the learner counts toward the majority, so it must be able to
+                // acknowledge new entries soon.
                 let lag = raft.raft_log.last_index().saturating_sub(progress.matched);
                 let is_ready = lag <= MAX_LAG_ENTRIES
-                    && self.is_active(id)
-                    && !self.recovering_peers.contains(&id);
+                    && self.is_active(target_id)
+                    && !self.recovering_peers.contains(&target_id);
                 if !is_ready {
-                    return Err(RaftAdminRequestError::Lagging { id, lag });
+                    return Err(RaftAdminRequestError::Lagging { id: target_id, lag });
                 }
             }
             RaftMembershipChange::Remove { .. } => {
-                if !conf.contains(id) || id == self.id {
-                    return Err(RaftAdminRequestError::Member(id));
+                if !conf.contains(target_id) || target_id == self.id {
+                    return Err(RaftAdminRequestError::Member(target_id));
                 }
 
                 // A majority of the remaining voters must be reachable, or the group could commit
@@ -122,15 +128,15 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Applies committed entries that are persisted here: their membership changes are in force
-    /// from now on.
+    /// Applies entries that are committed and that this member has persisted. Their membership
+    /// changes are in force from now on.
     pub(super) fn apply(&mut self, committed_entries: &[Entry]) -> Result<(), RaftMemberError> {
-        let Some(last) = committed_entries.last() else {
+        let Some(last_entry) = committed_entries.last() else {
             return Ok(());
         };
 
-        // A change at or before `conf_index` is already part of the saved configuration, so it is
-        // not applied again.
+        // `conf_index` is the index from which the saved configuration is in force. A change at or
+        // before that index is already part of the configuration, so it is not applied again.
         for entry in committed_entries {
             let conf_index = self
                 .hard_state()
@@ -140,14 +146,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 self.apply_change(entry.index)?;
             }
         }
-        self.raw_node.advance_apply_to(last.index);
+        self.raw_node.advance_apply_to(last_entry.index);
 
         if self.leadership.is_some() && !self.conf().contains(self.id) {
-            // An earlier leader has proposed the removal of this member. The library would let it
-            // keep the leadership without accepting proposals, so ask a successor to campaign, and
-            // step down.
-            if let Some(to) = self.successor() {
-                self.raw_node.raft.send_timeout_now(to);
+            // This member leads, but its removal, which an earlier leader proposed, has just taken
+            // effect. The `raft` crate would let it remain the leader while rejecting all
+            // proposals. So ask a successor to start an election, and step down.
+            if let Some(successor) = self.successor() {
+                self.raw_node.raft.send_timeout_now(successor);
             }
             let term = self.raw_node.raft.term;
             self.raw_node.raft.become_follower(term, raft::INVALID_ID);

@@ -14,12 +14,14 @@ use crate::message::{MAX_ENTRIES, RaftPeerMessage, RaftPeerMessageType, RaftSnap
 use crate::storage::{to_conf_state, to_entry};
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
-    /// Validates an incoming message, records its sender's state, and returns whether the library
-    /// may process it. The checks are needed because the library panics on messages that no correct
-    /// member sends.
+    /// Validates an incoming message, records its sender's state, and returns whether the Raft
+    /// library may process the message. `frames` are the encoded entries that came with the
+    /// message. The checks are needed because the library panics on messages that no correct member
+    /// sends.
     ///
     /// Also returns `false` for a valid message that this member cannot act on now, such as an
-    /// append for which the log has no room. The commit index of a heartbeat may be cleared.
+    /// append for which the log has no room. As a side effect, this may set the commit index in a
+    /// heartbeat to 0.
     pub(super) fn admit(&mut self, message: &mut RaftPeerMessage, frames: &[u8]) -> bool {
         if message.to != self.id
             || message.from == self.id
@@ -28,7 +30,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return false;
         }
 
-        // Drop messages from an earlier session of the sender, whose log may have been longer.
+        // An incarnation numbers the runs of a member. Drop messages from an earlier incarnation of
+        // the sender, because the sender may have lost log entries since then.
         let known_incarnation = self
             .incarnation_by_peer
             .get(&message.from)
@@ -38,7 +41,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return false;
         }
 
-        // Remember the sender's session. The table is bounded, because a sender can claim any id.
+        // Remember the sender's incarnation. The size of the table is limited, because a sender can
+        // claim any id.
         let is_known_sender = known_incarnation > 0;
         if self.incarnation_by_peer.len() < 4 * MAX_MEMBERS || is_known_sender {
             self.incarnation_by_peer
@@ -52,14 +56,15 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let commit_index = log.committed;
         match message.kind {
             RaftPeerMessageType::Append => {
-                // Entries can be placed only once the start of the log is known, and no entry has a
-                // later term than its leader.
+                // This member can store entries only once it knows where its log starts. Also, no
+                // entry can have a later term than the leader that sends it.
                 if !self.knows_log_start || message.log_term > message.term {
                     return false;
                 }
-                // A leader has every entry that this member has committed. So if the entry that
-                // precedes the new ones is at or after the commit index, its term (`log_term`)
-                // cannot be lower than the term of the last committed entry.
+                // `message.index` and `message.log_term` identify the entry that precedes the new
+                // entries. A leader has every entry that this member has committed. So if the
+                // preceding entry is at or after the commit index, its term cannot be lower than
+                // the term of the last committed entry.
                 if message.index >= commit_index
                     && message.log_term < log.term(commit_index).unwrap_or(0)
                 {
@@ -77,8 +82,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             }
             RaftPeerMessageType::Heartbeat => {
                 // The leader's commit index assumes that this member still has every entry that it
-                // acknowledged. If it may have lost some, clear the index, so that the heartbeat
-                // commits nothing.
+                // acknowledged. If this member may have lost entries, set the commit index to 0, so
+                // that the heartbeat commits nothing.
                 if !self.is_recovered() || message.commit > last_index {
                     message.commit = 0;
                 }
@@ -89,7 +94,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 message.index <= last_index && message.reject_hint <= last_index
             }
             RaftPeerMessageType::Snapshot => message.snapshot.as_ref().is_some_and(|snapshot| {
-                // Only the point before the very first entry has index 0, and only it has term 0.
+                // Index and term are either both 0 (the point before the very first entry) or both
+                // positive.
                 let point = &snapshot.compaction_point;
                 let is_valid_point =
                     point.term <= message.term && (point.index == 0) == (point.term == 0);
@@ -103,9 +109,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                     && self.is_recovered()
                     && self.ineligibility().is_none()
             }
-            // A member that has forgotten its votes considers only requests that are addressed to
-            // its current session. An older request may belong to an election in which it has
-            // already voted.
+            // A member that started with an empty disk has forgotten its votes. It considers only
+            // vote requests that are addressed to its current incarnation. An older request may
+            // belong to an election in which the member has already voted.
             RaftPeerMessageType::Vote
                 if self.data_loss_state() == RaftMemberDataLossState::Empty
                     && message.to_incarnation != self.incarnation() =>
@@ -171,8 +177,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(has_other_term && append.index <= raft.raft_log.committed)
     }
 
-    /// Converts a message of the library to a [`RaftPeerMessage`] and queues it. Entries become
-    /// descriptors, which say where their frames are.
+    /// Converts a message of the Raft library to a [`RaftPeerMessage`], and queues it for sending.
+    /// The queued message does not contain the data of log entries, only descriptors that say where
+    /// the data is stored.
     ///
     /// An acknowledgement is held back until its entries are persisted. A message that is outdated,
     /// or that this member must not send, is dropped.
@@ -197,8 +204,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             }
             RaftPeerMessageType::Snapshot => {
                 let store = self.raw_node.store();
-                let base = store.log.base();
-                let conf = store.hard_state.conf_at(base.index).cloned();
+                let log_base = store.log.base();
+                let membership_at_base = store.hard_state.conf_at(log_base.index).cloned();
 
                 // The snapshot is one small message, so report it as delivered at once. If it is
                 // lost, the follower rejects the next append, and the library sends another
@@ -206,21 +213,24 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 self.raw_node
                     .report_snapshot(raft_message.to, SnapshotStatus::Finish);
 
-                // Drop the snapshot if the log's base has moved since the library created it.
-                if base.index != raft_message.get_snapshot().get_metadata().index {
+                // The snapshot describes the log's base, the point up to which the log is
+                // compacted. Drop the snapshot if the base has moved since the library created the
+                // snapshot.
+                if log_base.index != raft_message.get_snapshot().get_metadata().index {
                     return;
                 }
-                let Some(membership) = conf else {
+                let Some(membership) = membership_at_base else {
                     return;
                 };
                 message.snapshot = Some(Box::new(RaftSnapshotMetadata {
-                    compaction_point: base,
+                    compaction_point: log_base,
                     membership,
                 }));
             }
             RaftPeerMessageType::RejoinResponse => {
-                // This is the library's read-index response, which returns the request's context as
-                // the data of an entry.
+                // A rejoin is implemented with the library's read-index request. The library puts
+                // the request's context into the data of the response's first entry, so move it to
+                // `context`.
                 if let Some(entry) = raft_message.take_entries().first() {
                     message.context = entry.data.to_vec();
                 }
@@ -228,7 +238,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             RaftPeerMessageType::Vote | RaftPeerMessageType::PreVote
                 if !self.knows_log_start && self.log().last_index() > 0 =>
             {
-                // A member must not campaign with entries unless it knows where its log starts.
+                // A member that has entries must not ask for votes until it knows where its log
+                // starts.
                 return;
             }
             RaftPeerMessageType::VoteResponse if !raft_message.reject => {
@@ -240,7 +251,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             RaftPeerMessageType::HeartbeatResponse
                 if self.data_loss_state() == RaftMemberDataLossState::Empty =>
             {
-                // A member that has forgotten its votes must not confirm reads.
+                // A member that started with an empty disk has forgotten its votes, so it must not
+                // confirm the leader's read-index requests. Echoing the heartbeat's context would
+                // confirm them.
                 message.context.clear()
             }
             RaftPeerMessageType::AppendResponse if !raft_message.reject => {
@@ -260,8 +273,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.send(message);
     }
 
-    /// Sends the entries of one library message. They may need several messages, each with about
-    /// [`APPEND_BYTES`] of frames.
+    /// Sends the `entries` of an append that the Raft library has produced. The entries are split
+    /// over several messages if their encoded frames exceed about [`APPEND_BYTES`]. Each message
+    /// starts as a copy of `template`.
     fn send_entries(&mut self, template: RaftPeerMessage, entries: &[Entry]) {
         let mut message = template.clone();
         let mut message_bytes = 0;
@@ -271,12 +285,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 .entry(entry.index)
                 .filter(|stored| stored.term == entry.term)
             else {
-                // The entry has been truncated or compacted in the meantime. The library will
-                // retry.
+                // The entry has been truncated or compacted since the library produced the append.
+                // The library will retry.
                 break;
             };
 
-            // If the entry does not fit, send the message and continue in a new one.
+            // If the entry does not fit, send the current message and start a new one. As in any
+            // append, `index` and `log_term` of the new message identify the entry that precedes
+            // its entries.
             message_bytes += u64::from(descriptor.frame_len);
             let is_full = message_bytes > APPEND_BYTES || message.entries.len() == MAX_ENTRIES;
             if is_full && let Some(previous_entry) = message.entries.last() {
@@ -290,27 +306,30 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             message.entries.push(descriptor);
         }
 
-        // Send an append without entries only if the library has asked for one.
-        if entries.is_empty() || !message.entries.is_empty() {
+        // `message` is also empty if the loop stopped at the first entry. Send an empty append only if
+        // the library has asked for one.
+        let is_empty_append_requested = entries.is_empty();
+        if is_empty_append_requested || !message.entries.is_empty() {
             self.send(message);
         }
     }
 
-    /// Adds this member's state to a message, and queues it for the caller to send.
+    /// Fills in the fields of `message` that describe this member's state, and queues the message.
+    /// The owner of this member later takes it from `pending_actions` and sends it.
     pub(super) fn send(&mut self, mut message: RaftPeerMessage) {
         let is_ineligible = self.ineligible_to_lead_since_tick.is_some();
         let hard_state = &self.raw_node.store().hard_state;
 
-        // Terms, votes and acknowledgements must be durable before they are sent. `is_saved` checks
-        // that the hard state has `vote` in the message's term, or has moved on to a later term.
-        let is_saved = |vote| {
+        // Assert that votes and acknowledgements are durable before they are sent. A vote counts as
+        // saved if the hard state holds it for the message's term, or has moved on to a later term.
+        let is_vote_saved = |candidate| {
             hard_state.term > message.term
-                || (hard_state.term, hard_state.vote) == (message.term, vote)
+                || (hard_state.term, hard_state.vote) == (message.term, candidate)
         };
         match message.kind {
-            RaftPeerMessageType::Vote => debug_assert!(is_saved(self.id)),
+            RaftPeerMessageType::Vote => debug_assert!(is_vote_saved(self.id)),
             RaftPeerMessageType::VoteResponse if !message.reject => {
-                debug_assert!(is_saved(message.to));
+                debug_assert!(is_vote_saved(message.to));
             }
             RaftPeerMessageType::AppendResponse if !message.reject => {
                 debug_assert!(message.index <= self.log().persisted());
@@ -352,7 +371,7 @@ fn to_kind(kind: MessageType) -> Option<RaftPeerMessageType> {
     })
 }
 
-/// Converts a received message, with its entries and snapshot, to the library's type.
+/// Converts a received message, with its entries and snapshot, to the Raft library's message type.
 pub(super) fn to_raft(
     message: RaftPeerMessage,
     entries: &[RaftEntryDescriptor],
@@ -368,6 +387,7 @@ pub(super) fn to_raft(
         RaftPeerMessageType::Heartbeat => MessageType::MsgHeartbeat,
         RaftPeerMessageType::HeartbeatResponse => MessageType::MsgHeartbeatResponse,
         RaftPeerMessageType::TimeoutNow => MessageType::MsgTimeoutNow,
+        // A rejoin is implemented with the library's read-index request.
         RaftPeerMessageType::Rejoin => MessageType::MsgReadIndex,
         RaftPeerMessageType::RejoinResponse => MessageType::MsgReadIndexResp,
         RaftPeerMessageType::PreVote => MessageType::MsgRequestPreVote,
@@ -392,14 +412,14 @@ pub(super) fn to_raft(
         let metadata = raft_message.mut_snapshot().mut_metadata();
         metadata.index = snapshot.compaction_point.index;
         metadata.term = snapshot.compaction_point.term;
-        let mut conf = to_conf_state(&snapshot.membership);
+        let mut conf_state = to_conf_state(&snapshot.membership);
         if !snapshot.membership.contains(message.to) {
-            // The receiver was added after the start of the log, but the library ignores a snapshot
-            // whose configuration lacks the receiver. List it as a learner until it receives the
-            // entry that adds it.
-            conf.mut_learners().push(message.to);
+            // The receiver joined the group after the snapshot's point in the log, so the
+            // snapshot's membership lacks it. The library would ignore such a snapshot. So list the
+            // receiver as a learner, until it receives the log entry that adds it to the group.
+            conf_state.mut_learners().push(message.to);
         }
-        metadata.set_conf_state(conf);
+        metadata.set_conf_state(conf_state);
     }
     raft_message
 }

@@ -74,63 +74,65 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     }
 
     /// Handles the rejoin request of a follower that may have lost entries or votes. The leader
-    /// forgets what the follower has acknowledged, and responds with the index that the follower
-    /// must reach.
+    /// forgets what the follower has acknowledged. It responds with the log index that the follower
+    /// must reach before it may vote again.
     pub(super) fn handle_rejoin(
         &mut self,
         request: &RaftPeerMessage,
     ) -> Result<(), RaftMemberError> {
-        let from = request.from;
-        let leads_request_term =
+        let follower_id = request.from;
+        let is_leader_of_request_term =
             self.leadership.is_some() && request.term == self.raw_node.raft.term;
-        // Without a context, the follower could not match the response to its session.
-        if !leads_request_term || request.context.is_empty() {
+        // The request's context identifies the follower's session (its current run). Without a
+        // context, the follower could not recognize the response.
+        if !is_leader_of_request_term || request.context.is_empty() {
             return Ok(());
         }
 
         let raft = &mut self.raw_node.raft;
         let last_index = raft.raft_log.last_index();
-        let Some(progress) = raft.mut_prs().get_mut(from) else {
+        let Some(progress) = raft.mut_prs().get_mut(follower_id) else {
             return Ok(());
         };
         progress.recent_active = true;
 
-        // A follower with an empty log accepts no entries until it has been told where the log
-        // starts. If it asks and has acknowledged nothing, an earlier message with that start may
-        // have been lost.
+        // A follower with an empty log accepts no entries until it knows where the log starts. The
+        // group's first membership tells it that. If such a follower has acknowledged nothing so
+        // far, an earlier message with the first membership may have been lost.
         let has_empty_log = request.sender_started_with_empty_disk && request.index == 0;
         let may_have_missed_log_start = has_empty_log && progress.matched == 0;
         if has_empty_log {
-            self.send_first_membership(from);
+            self.send_first_membership(follower_id);
         }
 
         // Forget what the follower has acknowledged, and probe from the last index that it reports.
         // This happens once per session, and again whenever the follower may have missed the start
         // of the log.
         let is_new_session =
-            self.rejoined_incarnation_by_peer.get(&from) != Some(&request.from_incarnation);
+            self.rejoined_incarnation_by_peer.get(&follower_id) != Some(&request.from_incarnation);
         if may_have_missed_log_start || is_new_session {
             self.rejoined_incarnation_by_peer
-                .insert(from, request.from_incarnation);
-            if let Some(progress) = self.raw_node.raft.mut_prs().get_mut(from) {
+                .insert(follower_id, request.from_incarnation);
+            if let Some(progress) = self.raw_node.raft.mut_prs().get_mut(follower_id) {
                 progress.matched = 0;
                 progress.become_probe();
                 progress.next_idx = request.index.min(last_index) + 1;
             }
-            self.raw_node.raft.send_append(from);
+            self.raw_node.raft.send_append(follower_id);
         }
 
-        // A follower that has also forgotten its votes must reach a new entry, not just the commit
-        // index.
+        // A follower that started with an empty disk has also forgotten its votes. Reaching the
+        // commit index is not enough for it: it must reach a newly proposed entry.
         if request.sender_started_with_empty_disk {
             return self.respond_to_empty_member(request);
         }
 
-        // Any other follower must reach the commit index. Ask for it with a read-index request, to
-        // which the library responds once a round of heartbeats has confirmed the leadership.
+        // Any other follower must reach the commit index. Submit a read-index request in the
+        // follower's name. The Raft library answers with the commit index once a round of
+        // heartbeats has confirmed the leadership.
         let mut read_index_request = Message::default();
         read_index_request.set_msg_type(MessageType::MsgReadIndex);
-        read_index_request.from = from;
+        read_index_request.from = follower_id;
         read_index_request.set_entries(
             vec![Entry {
                 data: request.context.clone().into(),
@@ -159,11 +161,13 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         }
     }
 
-    /// Responds to a member that has forgotten its votes, with the index of a new entry. The member
-    /// may not vote until that entry is committed without its help.
+    /// Responds to a member that has forgotten its votes. The leader proposes an empty entry and
+    /// responds with its index. The member may not vote until the other members have committed that
+    /// entry.
     ///
-    /// An earlier vote of the member could still count for a candidate of a later term. After the
-    /// commit, that candidate cannot win: a majority has the entry, and the candidate lacks it.
+    /// The entry protects against a forgotten vote that still counts for a candidate of a later
+    /// term. Once the entry is committed, that candidate cannot win: a majority has the entry, and
+    /// the candidate lacks it.
     fn respond_to_empty_member(
         &mut self,
         request: &RaftPeerMessage,
@@ -173,7 +177,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return Ok(());
         }
 
-        // Propose one entry per session of the member. Repeated requests get the same index.
+        // Propose only one entry per incarnation (run) of the member. Repeated requests get the
+        // same index.
         let index = match self.catch_up_target_by_empty_peer.get(&request.from) {
             Some(&(incarnation, index)) if incarnation == request.from_incarnation => index,
             _ => {
@@ -215,12 +220,12 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(proposal_result.is_ok().then_some(index))
     }
 
-    /// Adopts the group's first configuration, which the leader sends as a snapshot at index 0 to a
-    /// member with an empty volume. The member then knows where its log starts, and accepts
+    /// Adopts the group's first membership. The leader sends it to a member with an empty volume,
+    /// as a snapshot at index 0. Afterwards the member knows where its log starts, and accepts
     /// entries.
     ///
-    /// The message is ignored unless this member is still waiting for it and it comes from the
-    /// current leader.
+    /// The message is ignored if this member does not need the start of its log, or if the sender
+    /// is not the current leader.
     pub(super) fn adopt_first_membership(
         &mut self,
         message: &RaftPeerMessage,
@@ -236,8 +241,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return Ok(());
         }
 
-        // Change the library's configuration to the received one, a member at a time. Removals come
-        // last, because the library rejects a configuration without voters.
+        // Apply the received membership to the Raft library, one member at a time. Removals come
+        // last, because the library rejects a membership without voters.
         let old_membership = self.conf().clone();
         let learners = snapshot
             .membership
@@ -271,26 +276,27 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.save()
     }
 
-    /// Discards the whole log and restarts it at the leader's compaction point.
+    /// Discards the whole log, and starts an empty log at the snapshot's compaction point.
     pub(super) fn install_snapshot(
         &mut self,
         snapshot: &RaftSnapshotMetadata,
     ) -> Result<(), RaftMemberError> {
-        // The old entries will never be persisted, so drop their acknowledgements and stop waiting
-        // for them.
+        // The discarded entries will never be persisted, so drop their pending acknowledgements. A
+        // `last_index` of 0 means that a `Ready` waits for no entry.
         self.acks_awaiting_persist.clear();
         for ready in &mut self.unpersisted_readies {
             ready.last_index = 0;
         }
 
-        // If the log has entries, the caller must learn that all of them are truncated. Report the
-        // position of the base, which is known without reading an entry.
+        // If the log has entries, the caller must learn that all of them are truncated. Use the
+        // position of the log's base (the point before its first entry), which is known without
+        // reading an entry.
         let store = self.raw_node.mut_store();
         let base = store.log.base();
         let truncation_offset = (store.log.last_index() > base.index).then_some(base.phy_offset);
 
-        // Make the configuration durable before resetting the log. Otherwise a crash in between
-        // would leave the new log with a stale configuration.
+        // Make the snapshot's membership durable before resetting the log. Otherwise a crash right
+        // after the reset would leave the new log with a stale membership.
         store
             .hard_state
             .memberships_by_start_index
@@ -313,8 +319,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.save()
     }
 
-    /// Lets a recovering member vote and acknowledge again if it has caught up with the leader's
-    /// recovery target, or follows a leader that was elected unanimously.
+    /// Lets a recovering member vote and acknowledge again in either of two cases: the member has
+    /// caught up with its recovery target, or it follows a leader that was elected unanimously.
     pub(super) fn check_recovery(&mut self) -> Result<(), RaftMemberError> {
         if self.is_recovered() || !self.knows_log_start {
             return Ok(());
@@ -324,19 +330,24 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let log = self.log();
         let has_lost_votes = self.data_loss_state() == RaftMemberDataLossState::Empty;
 
-        // The member has committed and persisted the index that the leader named in its rejoin
-        // response. If the member has lost its votes, that index is a new entry of the leader, and
-        // must still have that leader's term. If the entry is compacted, the term of the base is
-        // checked instead.
-        let has_caught_up = self.recovery_target.is_some_and(|(index, term)| {
-            index <= raft.raft_log.committed
-                && index <= log.persisted()
-                && (!has_lost_votes || log.term(index.max(log.base().index)) == Some(term))
-        });
+        // The recovery target is the index and term from the leader's rejoin response.
+        let has_caught_up = self
+            .recovery_target
+            .is_some_and(|(target_index, target_term)| {
+                let has_reached_target =
+                    target_index <= raft.raft_log.committed && target_index <= log.persisted();
 
-        // All voters voted for the leader, including this member in this session, so no member had
-        // more entries than the leader. If this member's last entry is from the leader's term, it
-        // also has all of the leader's earlier entries.
+                // For a member that has lost its votes, the leader proposed a new entry as the target.
+                // The entry at that index must still be from that leader's term. If the entry is
+                // compacted, the log's base is checked in its place.
+                let has_target_term =
+                    || log.term(target_index.max(log.base().index)) == Some(target_term);
+                has_reached_target && (!has_lost_votes || has_target_term())
+            });
+
+        // In a unanimous election, no member had more entries than the winner. This member must
+        // have cast its vote since it started. If its last entry is from the leader's term, it also
+        // has all of the leader's earlier entries.
         let follows_unanimous_leader = raft.leader_id != 0
             && self.unanimous_election_term == Some(raft.term)
             && self.granted_vote == Some((raft.term, raft.leader_id))

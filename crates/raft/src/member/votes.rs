@@ -76,13 +76,16 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             .set_randomized_election_timeout(self.random_election_timeout_ticks);
     }
 
-    /// Counts a granted vote. The vote takes effect at once if both the voter and this member may
-    /// vote and acknowledge. Otherwise it is deferred until all voters have granted their votes.
+    /// Counts a vote that was granted to this member.
+    ///
+    /// A member that may have lost data is *recovering*. If neither the voter nor this member is
+    /// recovering, the vote is passed to the Raft library at once. Otherwise the vote is deferred
+    /// until all voters have granted their votes.
     pub(super) fn count_vote(&mut self, response: RaftPeerMessage) -> Result<(), RaftMemberError> {
         let raft = &self.raw_node.raft;
         // Ignore the vote unless it comes from a voter and belongs to the current election. A
-        // pre-vote is for the next term. A leader still counts late votes, which can make its
-        // election unanimous.
+        // pre-vote carries the next term, not the current term. A member that has already become
+        // leader still counts late votes, because they can make its election unanimous.
         let is_current_election = match response.kind {
             RaftPeerMessageType::PreVoteResponse => {
                 raft.state == StateRole::PreCandidate && response.term == raft.term + 1
@@ -93,8 +96,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             }
         };
         if !is_current_election || !raft.prs().conf().voters().contains(response.from) {
-            // The library need not see the response either. Only a newer term would matter to it,
-            // and a granted vote always has a term that this member has asked for.
+            // It is safe to hide this response from the Raft library too. The library would react
+            // only to a newer term, and a granted vote never carries a term that this member has
+            // not asked for.
             return Ok(());
         }
 

@@ -92,12 +92,13 @@ impl ConnectionReadBuffer {
         }
     }
 
-    /// Grows the full buffer so that its first frame fits, waiting for memory from `pool` if the
-    /// frame is not small. The caller must have checked the frame's length field against the limit.
+    /// Grows the buffer, which is full, so that its first frame fits. A frame of more than
+    /// [`SMALL_BYTES`] first waits for memory from `pool`. The caller must have checked that the
+    /// frame does not exceed the maximum frame length.
     pub(super) fn poll_grow(&mut self, cx: &mut Context<'_>, pool: &MemoryPool) -> Poll<()> {
         let length_field = self.bytes.first_chunk().copied().unwrap_or_default();
-        let length = 4 + u32::from_be_bytes(length_field) as usize;
-        if length <= SMALL_BYTES {
+        let frame_len = size_of::<u32>() + u32::from_be_bytes(length_field) as usize;
+        if frame_len <= SMALL_BYTES {
             self.reallocate(SMALL_BYTES, None);
             return Poll::Ready(());
         }
@@ -107,14 +108,14 @@ impl ConnectionReadBuffer {
             "a task that waits for memory holds only a spare buffer"
         );
 
-        // Start the reservation, or continue the one from an earlier poll. A connection whose
-        // responses are forwarded uses its own pool instead, and a large frame first waits until
-        // the previous large frame has been forwarded.
+        // Start to reserve the memory, or continue the reservation from an earlier poll.
         let reservation = self.pending_reservation.get_or_insert_with(|| {
+            // A connection whose responses are forwarded to clients has a pool of its own. On such a
+            // connection, a large frame also waits until the previous large frame has been forwarded.
             let (pool, large_frame_lock) = match self.forwarded_response_budget.clone() {
                 Some(budget) => (
                     budget.pool,
-                    (length > LARGE_BYTES).then_some(budget.large_frame_lock),
+                    (frame_len > LARGE_BYTES).then_some(budget.large_frame_lock),
                 ),
                 None => (pool.clone(), None),
             };
@@ -123,12 +124,12 @@ impl ConnectionReadBuffer {
                     Some(large_frame_lock) => Some(large_frame_lock.lock_owned().await),
                     None => None,
                 };
-                (pool.reserve(length).await, permit)
+                (pool.reserve(frame_len).await, permit)
             })
         });
 
         let (memory, permit) = ready!(reservation.as_mut().poll(cx));
-        self.reallocate(length, Some(memory));
+        self.reallocate(frame_len, Some(memory));
         self.large_response_forward_permit = permit;
         Poll::Ready(())
     }

@@ -81,9 +81,9 @@ pub(super) fn server_for_peers(
     load_server_config(settings, ClientAuth::Require, true)
 }
 
-/// Loads a server configuration. `client_auth` says whether clients are asked for a certificate.
-/// Their certificates are verified if `verifies_clients` is set; otherwise any certificate is
-/// accepted.
+/// Loads the TLS configuration of a server. `client_auth` says whether clients are asked for a
+/// certificate. If `verifies_clients` is set, client certificates are verified. Otherwise any
+/// client certificate is accepted.
 fn load_server_config(
     settings: &TlsSettings,
     client_auth: ClientAuth,
@@ -115,6 +115,7 @@ fn load_server_config(
     let builder = match client_auth {
         ClientAuth::None => builder.with_no_client_auth(),
         _ if verifies_clients => {
+            // `verifiers.servers` later tells whether a connecting peer is another server.
             let verifiers = peer_verifiers(&settings.server, client_auth, provider)?;
             peer_server_verifier = Some(verifiers.servers);
             builder.with_client_cert_verifier(verifiers.clients)
@@ -241,16 +242,18 @@ pub(super) fn client_from_pem(
     build_client_config(provider(), Some(identity), trust)
 }
 
-/// Checks that servers that share this certificate, key and CA accept each other at `now` (seconds
-/// since 1970). Each of them is both a server and a client.
+/// Checks that two servers would accept each other if both used the certificate, key and CA in
+/// `bundle`. Servers connect to each other, so the certificate must be valid both for a TLS server
+/// and for a TLS client. `now` is the time of the check, in seconds since 1970.
 ///
 /// # Errors
 ///
-/// If the bundle is unusable, or the certificate is not valid for both roles at `now`.
+/// If the bundle is unusable, or if the certificate is not valid for both roles at `now`.
 pub fn verify_mutual(bundle: &ClientTlsPemBundle, now: i64) -> Result<(), TlsSetupError> {
     // Check that the bundle can be loaded at all, and that the key belongs to the certificate.
     client_from_pem(bundle)?;
 
+    // These paths only name the parts of the bundle in error messages.
     let certificate_path = Path::new("tls.crt");
     let ca_path = Path::new("ca.crt");
     let chain = parse_certificates(certificate_path, bundle.certificate.as_bytes())?;
@@ -265,22 +268,27 @@ pub fn verify_mutual(bundle: &ClientTlsPemBundle, now: i64) -> Result<(), TlsSet
         .build()
         .map_err(|error| unusable(ca_path, error))?;
 
-    // Verify the certificate in both roles. The chain is never empty and begins with the leaf. The
-    // host name is a placeholder, because names are not checked.
+    // The chain is never empty, and begins with the leaf certificate.
+    let (leaf, intermediates) = (&chain[0], &chain[1..]);
+    let no_ocsp_response: &[u8] = &[];
     let now = UnixTime::since_unix_epoch(Duration::from_secs(now.try_into().unwrap_or(0)));
+
+    // Verify the certificate in both roles. The host name is a placeholder, because names are not
+    // checked.
     SkipHostnameVerification(server_verifier)
         .verify_server_cert(
-            &chain[0],
-            &chain[1..],
+            leaf,
+            intermediates,
             &Ipv4Addr::LOCALHOST.into(),
-            &[],
+            no_ocsp_response,
             now,
         )
-        .and_then(|_| client_verifier.verify_client_cert(&chain[0], &chain[1..], now))
+        .and_then(|_| client_verifier.verify_client_cert(leaf, intermediates, now))
         .map(drop)
         .map_err(|error| match error {
-            // Use a fixed text, because these errors contain the current time. The operator quotes
-            // the message in a resource's status, which would otherwise change at every check.
+            // The text of these two errors contains the current time, so replace it with a fixed
+            // text. The operator quotes the text in a resource's status, and the status must not
+            // change at every check.
             RustlsError::InvalidCertificate(
                 CertificateError::ExpiredContext { .. }
                 | CertificateError::NotValidYetContext { .. },
@@ -292,10 +300,11 @@ pub fn verify_mutual(bundle: &ClientTlsPemBundle, now: i64) -> Result<(), TlsSet
         })
 }
 
-/// Builds a client configuration that presents `identity` to servers, if there is one.
+/// Builds the TLS configuration of a client. If `identity` is set, the client presents that
+/// certificate to servers.
 ///
-/// `trust` holds the CA certificates that servers are verified against, and their path for error
-/// messages. Without it, every server is accepted.
+/// `trust` holds the CA certificates against which servers are verified, and the path of their file
+/// for error messages. If `trust` is `None`, every server is accepted.
 fn build_client_config(
     provider: Arc<CryptoProvider>,
     identity: Option<CertifiedKey>,
@@ -412,13 +421,15 @@ fn parse_roots(path: &Path, text: &[u8]) -> Result<Arc<RootCertStore>, TlsSetupE
     Ok(Arc::new(roots))
 }
 
-/// Loads the certificate and key of the server or the client side. Returns `None` if neither is
-/// configured, and fails if only one of them is.
+/// Loads the certificate and the private key that a TLS server or client presents. Returns `None`
+/// if neither file is configured, and fails if only one of them is.
 fn load_identity(
     files: &TlsCertificateSettings,
     setting_names: &TlsSettingNames,
     provider: &CryptoProvider,
 ) -> Result<Option<CertifiedKey>, TlsSetupError> {
+    // `TlsSetupError::Missing` names the missing setting first, and then the setting that requires
+    // it.
     let (certificate_path, key_path) = match (&files.certificate, &files.key) {
         (None, None) => return Ok(None),
         (Some(certificate_path), Some(key_path)) => (certificate_path, key_path),
@@ -450,8 +461,8 @@ fn load_identity(
     .map(Some)
 }
 
-/// Parses the private key in `key_text`, and checks that it belongs to `chain`. The paths are used
-/// only in error messages.
+/// Parses the private key in `key_text`, and checks that it belongs to the certificate `chain`. The
+/// paths and `setting_names` are used only in error messages.
 fn parse_identity(
     chain: Vec<CertificateDer<'static>>,
     certificate_path: &Path,
@@ -463,7 +474,9 @@ fn parse_identity(
 ) -> Result<CertifiedKey, TlsSetupError> {
     // An encrypted key has the word `ENCRYPTED` in its PEM header: `BEGIN ENCRYPTED PRIVATE KEY`,
     // or `Proc-Type: 4,ENCRYPTED` in an older format.
-    let key_der = if key_text.windows(9).any(|word| word == b"ENCRYPTED") {
+    let marker = b"ENCRYPTED";
+    let is_encrypted = key_text.windows(marker.len()).any(|word| word == marker);
+    let key_der = if is_encrypted {
         encrypted_key::decrypt(key_text, password).ok_or_else(|| TlsSetupError::Encrypted {
             path: key_path.to_owned(),
             key: setting_names.key,
@@ -487,8 +500,9 @@ fn parse_identity(
                 certificate_path.display()
             ),
         )),
-        // Only a definite mismatch is an error. rustls cannot compare the keys of X.509 version 1
-        // certificates, but upstream's guide creates such certificates, and clients accept them.
+        // Only a definite mismatch is an error. Other errors are ignored, because rustls cannot
+        // compare the keys of X.509 version 1 certificates. Upstream's TLS guide creates such
+        // certificates, and clients accept them.
         _ => Ok(identity),
     }
 }
@@ -544,8 +558,9 @@ fn not_after_der(certificate: &[u8]) -> Option<Vec<u8>> {
                     validity.next().read_der()
                 })?;
 
-                // The parser requires that a sequence is read to its end. So skip the subject and
-                // the key, and then up to three optional fields.
+                // The parser requires that a sequence is read to its end. So skip the two remaining
+                // mandatory fields (the subject and its public key), and then up to three optional
+                // fields.
                 for _ in 0..2 {
                     body.next().read_der()?;
                 }

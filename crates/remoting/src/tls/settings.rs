@@ -335,12 +335,14 @@ impl TlsSettings {
         Self::parse(&raw_settings)
     }
 
-    /// Applies the raw settings in order, fills in the defaults, and collects warnings.
+    /// Applies the raw settings in order and fills in the defaults. Returns the settings, together
+    /// with warnings about unknown keys and contradictory values.
     fn parse(raw_settings: &[RawTlsSetting]) -> Result<(Self, Vec<String>), TlsSetupError> {
         let mut settings = Self::default();
         let mut warnings = Vec::new();
 
-        // The defaults of these three depend on other settings, so they are resolved afterwards.
+        // The defaults of the next three settings depend on other settings, so they are filled in
+        // after the loop.
         let mut connects_with_tls = None;
         let mut test_mode = None;
         let mut client_auth = None;
@@ -366,6 +368,7 @@ impl TlsSettings {
                 }
                 "tls.server.keyPassword" => settings.server.key_password.0.clone_from(&raw.value),
                 "tls.client.keyPassword" => settings.client.key_password.0.clone_from(&raw.value),
+                // This key only names the settings file, and is not a setting itself.
                 FILE_KEY => {}
                 "tls.protocols" => settings.protocols = raw.list(),
                 "tls.ciphers" => settings.ciphers = raw.list(),
@@ -385,8 +388,8 @@ impl TlsSettings {
         settings.connects_with_tls =
             connects_with_tls.unwrap_or(settings.mode == TlsMode::Enforcing);
 
-        // Test mode generates a certificate. It is the default only if no certificate files are
-        // configured. (In upstream, it is on unless it is disabled explicitly.)
+        // In test mode, the server generates its own certificate. Test mode is the default only if
+        // no certificate files are configured. (In upstream, it is always the default.)
         let has_certificate_files =
             settings.server.key.is_some() || settings.server.certificate.is_some();
         settings.test_mode = test_mode.unwrap_or(!has_certificate_files);

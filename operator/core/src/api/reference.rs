@@ -39,14 +39,19 @@ pub(super) fn markdown() -> String {
     }
 
     // One section for each kind, with the tables of its spec and its status.
-    let mut tables = Vec::new();
+    let mut written_tables = Vec::new();
     for crd in &crds {
         let kind = &crd.spec.names.kind;
         let versions = crd.spec.versions.iter();
-        for root in versions.filter_map(|v| v.schema.as_ref()?.open_api_v3_schema.as_ref()) {
-            lines.push(format!("\n## {kind}\n\n{}", description(root)));
-            for (name, schema) in root.properties.iter().flatten() {
-                add_tables(&format!("{kind}.{name}"), schema, &mut tables, &mut lines);
+        for root_schema in versions.filter_map(|v| v.schema.as_ref()?.open_api_v3_schema.as_ref()) {
+            lines.push(format!("\n## {kind}\n\n{}", description(root_schema)));
+            for (name, schema) in root_schema.properties.iter().flatten() {
+                add_tables(
+                    &format!("{kind}.{name}"),
+                    schema,
+                    &mut written_tables,
+                    &mut lines,
+                );
             }
         }
     }
@@ -54,34 +59,37 @@ pub(super) fn markdown() -> String {
     lines.join("\n") + "\n"
 }
 
-/// Appends a table with the fields of an object to `lines`, followed by the tables of its nested
-/// objects. `path` locates the object, as in `RocketCluster.spec.broker`.
+/// Appends to `lines` a Markdown table with the fields of the object that `schema` describes. The
+/// tables of its nested objects follow. `path` locates the object, as in
+/// `RocketCluster.spec.broker`.
 ///
-/// Nested objects that have the same fields share a table. For this purpose, `tables` records the
-/// fields and the anchor of every table that has been written.
+/// Nested objects that have the same fields share a table. To find such a table, `written_tables`
+/// records the fields and the link anchor of every table so far.
 ///
-/// Returns the anchor of the table, or `None` if the schema has no fields.
+/// Returns the anchor of the object's table, or `None` if the schema has no fields.
 fn add_tables<'a>(
     path: &str,
     schema: &'a JSONSchemaProps,
-    tables: &mut Vec<(&'a Fields, String)>,
+    written_tables: &mut Vec<(&'a Fields, String)>,
     lines: &mut Vec<String>,
 ) -> Option<String> {
     // A list is described by the table of its items.
     if let Some(JSONSchemaPropsOrArray::Schema(item)) = &schema.items {
-        return add_tables(&format!("{path}[]"), item, tables, lines);
+        return add_tables(&format!("{path}[]"), item, written_tables, lines);
     }
     let fields = schema.properties.as_ref()?;
 
     // Reuse an earlier table with the same fields. The top-level objects, `KIND.spec` and
     // `KIND.status`, always get their own table.
     let is_nested = path.matches('.').count() > 1;
-    if is_nested && let Some((_, anchor)) = tables.iter().find(|(other, _)| *other == fields) {
+    if is_nested
+        && let Some((_, anchor)) = written_tables.iter().find(|(other, _)| *other == fields)
+    {
         return Some(anchor.clone());
     }
 
     let anchor = path.replace(['.', '[', ']'], "").to_lowercase();
-    tables.push((fields, anchor.clone()));
+    written_tables.push((fields, anchor.clone()));
 
     // A status has no defaults, so its table has no column for them.
     let is_status = path.split('.').nth(1) == Some("status");
@@ -92,14 +100,20 @@ fn add_tables<'a>(
         "| Field | Description | Default |\n|---|---|---|".to_owned()
     });
 
-    // The tables of nested objects are collected separately, because they follow this table.
+    // The tables of nested objects are collected separately, because they come after all rows of
+    // the current table.
     let mut nested_lines = Vec::new();
     for (name, field) in fields {
         // Embedded Kubernetes types get no table, because Kubernetes documents them.
         let nested_anchor = if EMBEDDED_FIELDS.contains(&name.as_str()) {
             None
         } else {
-            add_tables(&format!("{path}.{name}"), field, tables, &mut nested_lines)
+            add_tables(
+                &format!("{path}.{name}"),
+                field,
+                written_tables,
+                &mut nested_lines,
+            )
         };
         let label = field_label(name, field, nested_anchor.as_deref());
 

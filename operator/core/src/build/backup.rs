@@ -38,29 +38,29 @@ const DRILL_MEMORY_LIMIT_MIB: u64 = 1_024;
 
 /// Returns the backup sidecar, or `None` if backups are not configured.
 pub(super) fn sidecar(cluster: &ValidatedClusterSpec) -> Option<Container> {
-    let spec = cluster.broker.backup.as_ref()?;
+    let backup = cluster.broker.backup.as_ref()?;
 
     // These are the arguments of `rocketctl backup`. With `--last`, the sidecar makes a final
     // backup after the broker has stopped.
     let mut args = vec![
         "create".to_owned(),
         format!("--store={STORE_DIR}"),
-        format!("--to={}/{}/$(POD_NAME)", spec.to, cluster.namespace),
-        format!("--every={}", spec.every),
+        format!("--to={}/{}/$(POD_NAME)", backup.to, cluster.namespace),
+        format!("--every={}", backup.every),
         format!("--listen=0.0.0.0:{BACKUP_PORT}"),
         "--last".to_owned(),
     ];
-    args.extend(spec.keep.iter().map(|keep| format!("--keep={keep}")));
-    if let Some(drill) = &spec.drill {
+    args.extend(backup.keep.iter().map(|keep| format!("--keep={keep}")));
+    if let Some(drill) = &backup.drill {
         args.push(format!("--drill-every={}", drill.every));
         args.push(format!("--drill-dir={DRILL_DIR}"));
     }
 
-    let secret = spec
+    let secret_and_volume = backup
         .secret_ref
         .as_ref()
         .map(|secret| (&*secret.name, BACKUP_SECRET_VOLUME));
-    let mut container = container(cluster, BACKUP, args, secret);
+    let mut container = container(cluster, BACKUP, args, secret_and_volume);
     container.ports = Some(vec![ContainerPort {
         name: Some(PORT_NAME.to_owned()),
         container_port: BACKUP_PORT,
@@ -68,99 +68,105 @@ pub(super) fn sidecar(cluster: &ValidatedClusterSpec) -> Option<Container> {
         ..ContainerPort::default()
     }]);
 
-    // With this secret, the sidecar verifies the operator's requests for on-demand backups.
+    // The operator signs its requests for on-demand backups. The sidecar needs the operator's
+    // signing secret to verify them.
     let operator_secret = super::security::operator_secret_env(cluster);
     container
         .env
         .get_or_insert_default()
         .extend(operator_secret);
 
-    // Mount everything read-only, so that the sidecar cannot damage the store. Only the drill's
-    // volume, which is added afterwards, is writable.
+    // Mount everything read-only, so that the sidecar cannot damage the store. The only exception
+    // is the volume of the restore drill, into which the sidecar restores a backup as a test.
     let mounts = container.volume_mounts.get_or_insert_default();
     for volume_mount in mounts.iter_mut() {
         volume_mount.read_only = Some(true);
     }
-    if spec.drill.is_some() {
-        mounts.push(mount(DRILL_VOLUME, DRILL_DIR, None));
+    if backup.drill.is_some() {
+        let read_only = None;
+        mounts.push(mount(DRILL_VOLUME, DRILL_DIR, read_only));
     }
 
     Some(container)
 }
 
-/// Returns the init container that restores the store, or `None` if there is nothing to restore
-/// from.
+/// Returns the init container that restores the broker's store from a backup, or `None` if the spec
+/// names no backup to restore from.
 pub(super) fn init_container(cluster: &ValidatedClusterSpec) -> Option<Container> {
-    let spec = cluster.broker.restore.as_ref()?;
-    let namespace = spec.namespace.as_ref().unwrap_or(&cluster.namespace);
+    let restore = cluster.broker.restore.as_ref()?;
+    let source_namespace = restore.namespace.as_ref().unwrap_or(&cluster.namespace);
 
     // These are the arguments of `rocketctl backup`.
     let mut args = vec![
         "restore-pod".to_owned(),
-        format!("--from={}/{namespace}", spec.from),
+        format!("--from={}/{source_namespace}", restore.from),
         format!(
             "--cluster={}",
-            spec.cluster.as_ref().unwrap_or(&cluster.name)
+            restore.cluster.as_ref().unwrap_or(&cluster.name)
         ),
         "--pod=$(POD_NAME)".to_owned(),
         format!("--to={STORE_DIR}"),
     ];
 
-    // The file named by `--unless` appears in the mounted ConfigMap once the initial restore is
-    // done. From then on, an empty volume is restored only if `--when-empty` allows it.
+    // `--unless` skips the restore if the given file exists. That file appears in the mounted
+    // ConfigMap once the initial restore is done. From then on, an empty volume is restored only if
+    // `--when-empty` allows it.
     args.push(format!("--unless={RESTORED_DIR}/{RESTORED_KEY}"));
     if cluster.mode == ClusterMode::DLedger {
         args.push("--dledger".to_owned());
     }
     if cluster.broker.restores_when_empty() {
-        args.push(format!("--when-empty={namespace}"));
+        args.push(format!("--when-empty={source_namespace}"));
     }
-    args.extend(spec.at.iter().map(|at| format!("--at={at}")));
-    args.extend(spec.backup.iter().map(|name| format!("--name={name}")));
+    args.extend(restore.at.iter().map(|at| format!("--at={at}")));
+    args.extend(restore.backup.iter().map(|name| format!("--name={name}")));
 
-    let secret = spec
+    let secret_and_volume = restore
         .secret_ref
         .as_ref()
         .map(|secret| (&*secret.name, RESTORE_SECRET_VOLUME));
-    let mut container = container(cluster, RESTORE, args, secret);
+    let mut container = container(cluster, RESTORE, args, secret_and_volume);
     let mounts = container.volume_mounts.get_or_insert_default();
-    mounts.push(mount(RESTORE, RESTORED_DIR, Some(true)));
+    let read_only = Some(true);
+    mounts.push(mount(RESTORE, RESTORED_DIR, read_only));
     Some(container)
 }
 
-/// Returns the ConfigMap that tells the init containers which groups to restore, and later that the
-/// restore is done. Returns `None` if there is nothing to restore from.
+/// Returns the ConfigMap that tells the init containers which broker groups to restore from a
+/// backup. Later it also tells them that the restore is done. Returns `None` if the spec names no
+/// backup to restore from.
 ///
 /// Once the restore is done, a master that loses its volume must not be restored again, because its
-/// slaves have newer messages than the backup. The information is in a ConfigMap because a change
-/// to the pod template would restart all brokers.
+/// slaves have newer messages than the backup. A ConfigMap carries this information because a
+/// change to the pod template would restart all brokers.
 pub(super) fn restore_config_map(cluster: &ValidatedClusterSpec) -> Option<ConfigMap> {
     let broker = &cluster.broker;
+    // Only the presence of `restore` matters here, not its content.
     broker.restore.as_ref()?;
 
-    let numbers = Vec::from_iter(broker.groups.keys().map(i32::to_string));
-    let mut data = BTreeMap::from([(GROUPS_KEY.to_owned(), numbers.join(","))]);
+    let group_numbers = Vec::from_iter(broker.groups.keys().map(i32::to_string));
+    let mut data = BTreeMap::from([(GROUPS_KEY.to_owned(), group_numbers.join(","))]);
 
-    // `restoreWhenEmpty` restores a group only if all its members are empty, so the init container
-    // must know how many members to ask.
+    // With `restoreWhenEmpty`, a group is restored only if none of its members has data. The init
+    // container asks each member, so it must know the number of members.
     if broker.restores_when_empty() {
-        let sizes = broker
+        let member_counts = broker
             .groups
             .keys()
             .map(|group| broker.replicas(*group).to_string());
-        data.insert(MEMBERS_KEY.to_owned(), Vec::from_iter(sizes).join(","));
+        data.insert(
+            MEMBERS_KEY.to_owned(),
+            Vec::from_iter(member_counts).join(","),
+        );
     }
     if broker.restored {
         data.insert(RESTORED_KEY.to_owned(), String::new());
     }
 
+    let (component, group) = (None, None);
+    let name = names::restore_config_map(&cluster.name);
     Some(ConfigMap {
-        metadata: meta(
-            cluster,
-            names::restore_config_map(&cluster.name),
-            None,
-            None,
-        ),
+        metadata: meta(cluster, name, component, group),
         data: Some(data),
         ..ConfigMap::default()
     })
@@ -253,27 +259,28 @@ fn resources(cluster: &ValidatedClusterSpec) -> ResourceRequirements {
 
 /// Builds a container that runs `rocketctl backup` with `args` on the broker's volume.
 ///
-/// `secret` holds the name of the Secret for the object store, and the name of that Secret's
-/// volume.
+/// `secret` names the Secret with the object store's credentials, if there is one. The pair holds
+/// the Secret's name, and the name of the volume that contains the Secret.
 fn container(
     cluster: &ValidatedClusterSpec,
     name: &str,
     args: Vec<String>,
     secret: Option<(&str, &str)>,
 ) -> Container {
-    // The Secret is passed both as files and as environment variables. Only the files follow later
-    // changes of the Secret.
+    // The Secret is passed both as files and as environment variables. When the Secret changes
+    // later, Kubernetes updates only the files.
     let secret_dir_env = secret.map(|_| EnvVar {
         name: SECRET_DIR_VARIABLE.to_owned(),
         value: Some(SECRET_DIR.to_owned()),
         value_from: None,
     });
-    let secret_mount = secret.map(|(_, volume)| mount(volume, SECRET_DIR, Some(true)));
+    let read_only = Some(true);
+    let secret_mount = secret.map(|(_, volume)| mount(volume, SECRET_DIR, read_only));
 
     // The Secret is optional, so that a missing Secret does not keep the pod from becoming ready.
-    let env_from_secret = |name: &str| EnvFromSource {
+    let env_from_secret = |secret_name: &str| EnvFromSource {
         secret_ref: Some(SecretEnvSource {
-            name: name.to_owned(),
+            name: secret_name.to_owned(),
             optional: Some(true),
         }),
         ..EnvFromSource::default()
@@ -285,7 +292,7 @@ fn container(
         image_pull_policy: Some(cluster.pull_policy.as_str().to_owned()),
         args: Some(["backup".to_owned()].into_iter().chain(args).collect()),
         env: Some([pod_name()].into_iter().chain(secret_dir_env).collect()),
-        env_from: secret.map(|(name, _)| vec![env_from_secret(name)]),
+        env_from: secret.map(|(secret_name, _)| vec![env_from_secret(secret_name)]),
         resources: Some(resources(cluster)),
         termination_message_policy: Some("FallbackToLogsOnError".to_owned()),
         security_context: Some(container_security()),

@@ -24,8 +24,8 @@ pub fn name_server_conf(cluster: &ValidatedClusterSpec, ordinal: i32) -> String 
         ),
     ];
 
-    // Enable this key unless the user has set it. Without it, a broker that was down while a topic
-    // was deleted would recreate the topic.
+    // Enable `DELETE_TOPIC_WITH_REGISTRATION` unless the user has set that key. Without this
+    // setting, a broker that was down while a topic was deleted would recreate the topic.
     if !cluster
         .name_server
         .config
@@ -54,8 +54,8 @@ const DYNAMIC_LINE: &str = "\n# dynamic\n";
 
 /// Returns the `broker.conf` of one broker.
 ///
-/// The static keys, which need a restart, come first. The dynamic keys follow after
-/// [`DYNAMIC_MARK`].
+/// The static keys, whose change needs a restart, come first. The dynamic keys, which can be
+/// changed in a running broker, follow after [`DYNAMIC_MARK`].
 pub fn broker_conf(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> String {
     let mut static_keys = vec![
         ("brokerClusterName".to_owned(), cluster.cluster_name.clone()),
@@ -63,17 +63,17 @@ pub fn broker_conf(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> 
     ];
     static_keys.extend(role_keys(cluster, group, ordinal));
     static_keys.extend(server_keys(cluster, group, ordinal));
-    let user_keys = cluster
+    let static_user_keys = cluster
         .broker
         .config
         .iter()
         .filter(|(key, _)| !keys::is_dynamic(key));
-    static_keys.extend(user_keys.map(|(key, value)| (key.clone(), value.clone())));
+    static_keys.extend(static_user_keys.map(|(key, value)| (key.clone(), value.clone())));
 
     let pod = names::broker_pod(&cluster.name, group, ordinal);
     let mut dynamic_keys = Vec::from_iter(broker_dynamic(cluster, &pod));
 
-    // The member list is among the dynamic keys, so that resizing the group restarts no broker.
+    // The list of DLedger peers is a dynamic key, so that resizing the group restarts no broker.
     if cluster.mode == ClusterMode::DLedger {
         dynamic_keys.push(("dLegerPeers".to_owned(), peers(cluster, group)));
     }
@@ -115,7 +115,8 @@ fn role_keys(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> Vec<(S
 
 /// Returns the keys for a broker's addresses, ports, store path and shutdown.
 fn server_keys(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> Vec<(String, String)> {
-    // During a migration, the broker also registers with the name servers of the old cluster.
+    // During a migration from another RocketMQ cluster, the broker also registers with that
+    // cluster's name servers.
     let migration = cluster.broker.migration.as_ref();
     let name_server_host =
         names::service_host(&names::name_server_nodes(&cluster.name), &cluster.namespace);
@@ -144,7 +145,9 @@ fn server_keys(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> Vec<
     // it gets the address of its master from the name servers instead.
     let is_slave = configured_role(cluster, group, ordinal) == Some(BrokerStatusRole::Slave);
     if is_slave && migration.is_none() {
-        let master = names::broker_pod_host(&cluster.name, &cluster.namespace, group, 0);
+        let master_ordinal = 0;
+        let master =
+            names::broker_pod_host(&cluster.name, &cluster.namespace, group, master_ordinal);
         pairs.push((
             "haMasterAddress".to_owned(),
             format!("{master}:{BROKER_HA_PORT}"),
@@ -154,8 +157,9 @@ fn server_keys(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> Vec<
     pairs
 }
 
-/// Returns the keys that can be changed in a running broker, with the values that the broker in
-/// `pod` should have. These are the user's dynamic keys and the keys that the operator derives.
+/// Returns the dynamic keys, which can be changed in a running broker, with the values that the
+/// broker in `pod` should have. The result combines the dynamic keys that the user has set with
+/// those that the operator derives.
 pub fn broker_dynamic(cluster: &ValidatedClusterSpec, pod: &str) -> BTreeMap<String, String> {
     let mut dynamic: BTreeMap<String, String> = cluster
         .broker
@@ -173,7 +177,7 @@ pub fn broker_dynamic(cluster: &ValidatedClusterSpec, pod: &str) -> BTreeMap<Str
             .or_insert_with(|| "true".to_owned());
     }
 
-    // `totalReplicas` tells a master that it has a slave. A master that has lost its volume then
+    // `totalReplicas` tells a master that it has a slave. If the master loses its volume, it then
     // waits for that slave instead of starting a new log. The user may override this key.
     let group = names::group_of(pod);
     if cluster.mode == ClusterMode::MasterSlaveSync
@@ -192,7 +196,8 @@ pub fn broker_dynamic(cluster: &ValidatedClusterSpec, pod: &str) -> BTreeMap<Str
         dynamic.insert(PERMISSION.to_owned(), PERM_READ_ONLY.to_owned());
     }
 
-    // The brokers take over the message groups (ordering keys) of the broker groups listed here.
+    // This key lists the broker groups that were lost and have been removed. The remaining brokers
+    // take over the message groups (ordering keys) of those broker groups.
     let lost_groups = removed_lost_groups(cluster);
     if !lost_groups.is_empty() {
         dynamic.insert("lostBrokerGroups".to_owned(), lost_groups.join(";"));

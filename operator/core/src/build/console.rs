@@ -34,6 +34,7 @@ pub(super) fn add(cluster: &ValidatedClusterSpec, objects: &mut super::DesiredKu
 
 /// Builds the console's Deployment.
 fn deployment(cluster: &ValidatedClusterSpec, console: &ValidatedConsoleSpec) -> Deployment {
+    let (cpu_request, memory_request) = ("10m", "32Mi");
     let template = pod::template(&pod::PodTemplateParams {
         cluster,
         component: ClusterComponent::Console,
@@ -43,7 +44,12 @@ fn deployment(cluster: &ValidatedClusterSpec, console: &ValidatedConsoleSpec) ->
         image: &cluster.broker.tools_image,
         ports: &[(PORT_NAME, CONSOLE_PORT)],
         grace_seconds: GRACE_SECONDS,
-        resources: pod::resources(console.resources.as_ref(), "10m", "32Mi", MEMORY_LIMIT_MIB),
+        resources: pod::resources(
+            console.resources.as_ref(),
+            cpu_request,
+            memory_request,
+            MEMORY_LIMIT_MIB,
+        ),
         overrides: &console.pod,
     });
 
@@ -55,8 +61,8 @@ fn deployment(cluster: &ValidatedClusterSpec, console: &ValidatedConsoleSpec) ->
             None,
         ),
         spec: Some(DeploymentSpec {
-            // One replica, or none while the cluster is hibernated. There cannot be more, because a
-            // web form is accepted only by the process that rendered it.
+            // Run one replica, or none while the cluster is hibernated. More replicas would not
+            // work, because a web form is accepted only by the process that rendered it.
             replicas: Some(i32::from(!cluster.hibernated)),
             selector: LabelSelector {
                 match_labels: Some(selector(
@@ -135,7 +141,7 @@ fn ingress_of(cluster: &ValidatedClusterSpec, spec: &api::ConsoleIngressSpec) ->
     let mut metadata = meta(cluster, name.clone(), Some(ClusterComponent::Console), None);
     metadata.annotations = (!spec.annotations.is_empty()).then(|| spec.annotations.clone());
 
-    let path = HTTPIngressPath {
+    let http_path = HTTPIngressPath {
         path: Some(match base_path(spec) {
             "" => "/".to_owned(),
             path => path.to_owned(),
@@ -159,7 +165,9 @@ fn ingress_of(cluster: &ValidatedClusterSpec, spec: &api::ConsoleIngressSpec) ->
             ingress_class_name: spec.class_name.clone(),
             rules: Some(vec![IngressRule {
                 host: spec.host.clone(),
-                http: Some(HTTPIngressRuleValue { paths: vec![path] }),
+                http: Some(HTTPIngressRuleValue {
+                    paths: vec![http_path],
+                }),
             }]),
             tls: spec.tls_secret_ref.clone().map(|secret| {
                 vec![IngressTLS {

@@ -44,8 +44,8 @@ pub(crate) fn budget_of(cluster: &ValidatedClusterSpec, group: i32) -> i32 {
     }
 }
 
-/// Builds all budgets of a cluster. `is_given_up` says whether a pod is missing and not expected to
-/// return.
+/// Builds all PodDisruptionBudgets of a cluster. `is_given_up` says whether the pod with a given
+/// name is missing and not expected to return.
 pub(crate) fn build(
     cluster: &ValidatedClusterSpec,
     is_given_up: impl Fn(&str) -> bool,
@@ -58,6 +58,9 @@ pub(crate) fn build(
     let Some(limit) = cluster.broker.disruption_budget.limit() else {
         return budgets;
     };
+
+    // Several broker groups may share a budget. A budget is identified by the number of its first
+    // group.
     let mut groups_by_budget: BTreeMap<i32, Vec<i32>> = BTreeMap::new();
     for &group in cluster.broker.groups.keys() {
         groups_by_budget
@@ -125,12 +128,12 @@ fn broker_budget(
     budget
 }
 
-/// Builds the budget of one broker group, or of the name servers if `group` is `None`.
+/// Builds the PodDisruptionBudget of one broker group, or of the name servers if `group` is `None`.
 /// `has_elections` says whether the pods take part in elections.
 fn stateful_set_budget(
     cluster: &ValidatedClusterSpec,
     group: Option<i32>,
-    limit: i32,
+    max_unavailable: i32,
     has_elections: bool,
 ) -> PodDisruptionBudget {
     let (name, component) = match group {
@@ -147,15 +150,15 @@ fn stateful_set_budget(
     PodDisruptionBudget {
         metadata: meta(cluster, name, Some(component), group),
         spec: Some(PodDisruptionBudgetSpec {
-            max_unavailable: Some(IntOrString::Int(limit)),
+            max_unavailable: Some(IntOrString::Int(max_unavailable)),
             min_available: None,
             selector: Some(LabelSelector {
                 match_labels: Some(selector(&cluster.name, Some(component), group)),
                 match_expressions: None,
             }),
-            // `AlwaysAllow` keeps a pod that is not ready from blocking the drain of its node. It
-            // is unsafe with elections: during an election all members can be unready, yet evicting
-            // one could cost the majority.
+            // With `AlwaysAllow`, an unready pod does not block the drain of its node. That policy
+            // is unsafe with elections: during an election all members can be unready, and evicting
+            // one of them could cost the majority.
             unhealthy_pod_eviction_policy: (!has_elections).then(|| "AlwaysAllow".to_owned()),
         }),
         ..PodDisruptionBudget::default()
@@ -216,7 +219,8 @@ pub(crate) fn single_pod_budget(
     }
 }
 
-/// Extends a budget to cover all of `groups`.
+/// Extends a PodDisruptionBudget to cover all the broker groups in `groups`. `is_given_up` says
+/// whether a pod is missing and not expected to return.
 ///
 /// The budget uses `minAvailable`. With `maxUnavailable`, Kubernetes would derive the total from
 /// the StatefulSets that currently have a pod, and so overlook a group whose pods are all gone.
@@ -224,20 +228,19 @@ fn extend_to_groups(
     cluster: &ValidatedClusterSpec,
     budget: &mut PodDisruptionBudget,
     groups: &[i32],
-    limit: i32,
+    max_unavailable: i32,
     is_given_up: impl Fn(&str) -> bool,
 ) {
     let pods = groups.iter().flat_map(|group| {
         let ordinals = 0..cluster.broker.replicas(*group);
         ordinals.map(|ordinal| names::broker_pod(&cluster.name, *group, ordinal))
     });
-    let expected_pods: i32 = pods
-        .map(|pod| i32::from(!cluster.hibernated && !is_given_up(&pod)))
-        .sum();
+    let is_expected = |pod: &str| !cluster.hibernated && !is_given_up(pod);
+    let expected_pods: i32 = pods.map(|pod| i32::from(is_expected(&pod))).sum();
 
     let spec = budget.spec.get_or_insert_default();
     spec.max_unavailable = None;
-    spec.min_available = Some(IntOrString::Int((expected_pods - limit).max(0)));
+    spec.min_available = Some(IntOrString::Int((expected_pods - max_unavailable).max(0)));
     spec.selector = Some(LabelSelector {
         match_labels: Some(selector(
             &cluster.name,

@@ -31,11 +31,12 @@ pub(crate) fn image_check_pod(cluster: &ValidatedClusterSpec, set: &StatefulSet)
 }
 
 /// Builds a test pod that finds out whether servers could start with the `desired` settings. Like
-/// the server pods of `template`, it starts only if the user's Secrets and ConfigMaps exist and a
-/// node has room for it.
+/// the server pods of `template`, the test pod starts only if the user's Secrets and ConfigMaps
+/// exist and a node has enough room.
 ///
-/// The pod only runs the image of the `last_good` settings with `--version`. It takes over the
-/// server's resources, placement and priority only where they differ from `last_good`.
+/// The test pod only runs the image of the `last_good` settings with `--version`. The server's
+/// resources, placement and priority are copied only if they differ between `desired` and
+/// `last_good`.
 pub(crate) fn start_check_pod(
     cluster: &ValidatedClusterSpec,
     template: &PodTemplateSpec,
@@ -46,11 +47,12 @@ pub(crate) fn start_check_pod(
     let volumes = start_check_volumes(&server_pod, &desired.pod, &last_good.pod);
     let resources_changed = desired.resources != last_good.resources;
 
-    // Start from an image check and keep only its first container. That container gets all the
-    // references to Secrets and ConfigMaps, so it cannot start while one is missing.
+    // Start from the spec of the pod that tests images, and keep only its first container. That
+    // container refers to all of the user's Secrets and ConfigMaps, so it cannot start while one is
+    // missing.
     let mut spec = image_check_spec(cluster, template);
     spec.containers.truncate(1);
-    if let Some((container, server)) = spec
+    if let Some((container, server_container)) = spec
         .containers
         .first_mut()
         .zip(server_pod.containers.first())
@@ -59,12 +61,12 @@ pub(crate) fn start_check_pod(
         copy_env_references(container, &desired.pod);
         container.volume_mounts = Some(volumes.iter().map(start_check_mount).collect());
         if resources_changed {
-            container.resources.clone_from(&server.resources);
+            container.resources.clone_from(&server_container.resources);
         }
     }
     spec.volumes = Some(volumes);
 
-    // Test a new placement, or else a new priority.
+    // Test a changed placement. A changed priority is tested only if the placement is unchanged.
     let priority_changed = desired.pod.priority_class_name != last_good.pod.priority_class_name;
     if !has_same_placement(&desired.pod, &last_good.pod) {
         spec.affinity = server_pod.affinity;
@@ -78,20 +80,21 @@ pub(crate) fn start_check_pod(
     check_pod(cluster, template, spec)
 }
 
-/// Returns the volumes that make a start check wait for the user's Secrets and ConfigMaps.
+/// Returns the volumes of the test pod that `start_check_pod` builds. They keep that pod from
+/// starting until the user's Secrets and ConfigMaps exist.
 fn start_check_volumes(
     server_pod: &PodSpec,
     desired: &PodOverrides,
     last_good: &PodOverrides,
 ) -> Vec<Volume> {
-    // Copy the volumes that the user has added, except for claims, because a claim may allow only
-    // one pod to mount it.
+    // Copy the volumes that the user has added to the server pod. Leave out PersistentVolumeClaims,
+    // because a claim may allow only one pod to mount it.
     let is_shareable_user_volume = |volume: &&Volume| {
         volume.persistent_volume_claim.is_none()
             && desired
                 .volumes
                 .iter()
-                .any(|extra| extra.name == volume.name)
+                .any(|user_volume| user_volume.name == volume.name)
     };
     let user_volumes = server_pod
         .volumes
@@ -100,8 +103,8 @@ fn start_check_volumes(
         .filter(is_shareable_user_volume)
         .cloned();
 
-    // A pod waits for the Secret of a volume, but not for an image pull Secret. New pull Secrets
-    // are therefore mounted as volumes.
+    // A missing Secret keeps a pod from starting if a volume refers to it, but not if it is only an
+    // image pull Secret. So each pull Secret that `last_good` does not have is mounted as a volume.
     let pull_secret_volumes = desired
         .image_pull_secrets
         .iter()
@@ -153,8 +156,8 @@ fn has_same_placement(a: &PodOverrides, b: &PodOverrides) -> bool {
         && a.topology_spread_constraints == b.topology_spread_constraints
 }
 
-/// Builds the spec of a pod that runs the server image of `template` with `--version`, and also the
-/// tools image if the template uses it for backups.
+/// Builds the spec of a test pod that runs the server image of `template` with `--version`. If the
+/// template uses the tools image for backups, a second container tests that image in the same way.
 fn image_check_spec(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec) -> PodSpec {
     let server_pod = template.spec.clone().unwrap_or_default();
     let mut all_containers = server_pod
@@ -164,8 +167,10 @@ fn image_check_spec(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec) 
     let tools_container =
         all_containers.find(|container| is_tool(container, &cluster.broker.tools_image));
 
-    let mut resources = pod::resources(None, "10m", "32Mi", MEMORY_LIMIT_MIB);
-    // Users cannot set the resources of this pod, and their ResourceQuota may require a CPU limit.
+    // Users cannot set the resources of the test pod. It gets a CPU limit, because a ResourceQuota
+    // in the namespace may require one.
+    let (cpu_request, memory_request) = ("10m", "32Mi");
+    let mut resources = pod::resources(None, cpu_request, memory_request, MEMORY_LIMIT_MIB);
     let limits = resources.limits.get_or_insert_default();
     limits.insert("cpu".to_owned(), Quantity("500m".to_owned()));
 
@@ -174,19 +179,20 @@ fn image_check_spec(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec) 
         .first()
         .into_iter()
         .chain(tools_container)
-        .map(|original| Container {
-            name: format!("{IMAGE_CHECK}-{}", original.name),
-            image: original.image.clone(),
-            image_pull_policy: original.image_pull_policy.clone(),
+        .map(|tested_container| Container {
+            name: format!("{IMAGE_CHECK}-{}", tested_container.name),
+            image: tested_container.image.clone(),
+            image_pull_policy: tested_container.image_pull_policy.clone(),
             args: Some(vec!["--version".to_owned()]),
             resources: Some(resources.clone()),
             security_context: Some(container_security()),
-            termination_message_policy: original.termination_message_policy.clone(),
+            termination_message_policy: tested_container.termination_message_policy.clone(),
             ..Container::default()
         });
 
-    // The test pod runs on the same kind of node and with the same permissions as the servers. Only
-    // the node affinity is copied, because an anti-affinity could leave no node for it.
+    // The test pod runs on the same kind of node and with the same permissions as the servers. Of
+    // the affinity rules, only the node affinity is copied, because a pod anti-affinity could rule
+    // out every node.
     PodSpec {
         containers: containers.collect(),
         restart_policy: Some("Never".to_owned()),
@@ -194,8 +200,8 @@ fn image_check_spec(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec) 
         affinity: server_pod
             .affinity
             .and_then(|affinity| affinity.node_affinity)
-            .map(|nodes| Affinity {
-                node_affinity: Some(nodes),
+            .map(|node_affinity| Affinity {
+                node_affinity: Some(node_affinity),
                 ..Affinity::default()
             }),
         node_selector: server_pod.node_selector,

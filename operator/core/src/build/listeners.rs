@@ -31,32 +31,33 @@ fn port_name(listener: &ListenerSpec, kind: &str) -> String {
     format!("{}-{kind}", listener.name)
 }
 
-/// Returns the container ports of all listeners for a server. The port numbers follow from each
-/// listener's position in `spec.listeners`.
+/// Returns the container ports that a pod of `component` needs for all listeners. A listener's port
+/// numbers are derived from its position in `spec.listeners`.
 pub(super) fn ports(
     cluster: &ValidatedClusterSpec,
     component: ClusterComponent,
 ) -> Vec<ContainerPort> {
     let mut ports = Vec::new();
     for (position, listener) in (0..).zip(&cluster.listeners) {
-        // Each entry holds the suffix of the port's name, the container port, and the node's port
-        // to use if the listener has the type HostPort.
-        let numbers = container_ports(position);
-        let entries = match component {
-            ClusterComponent::NameServer => vec![(MAIN, numbers.main, NAME_SERVER_PORT)],
+        let port_numbers = container_ports(position);
+
+        // Each entry is `(name_suffix, container_port, host_port)`. The host port is used only if
+        // the listener has the type HostPort.
+        let port_entries = match component {
+            ClusterComponent::NameServer => vec![(MAIN, port_numbers.main, NAME_SERVER_PORT)],
             ClusterComponent::Broker => vec![
-                (MAIN, numbers.main, BROKER_PORT),
-                (FAST, numbers.fast, BROKER_VIP_PORT),
-                (GRPC, numbers.grpc, BROKER_GRPC_PORT),
+                (MAIN, port_numbers.main, BROKER_PORT),
+                (FAST, port_numbers.fast, BROKER_VIP_PORT),
+                (GRPC, port_numbers.grpc, BROKER_GRPC_PORT),
             ],
             ClusterComponent::Console => Vec::new(),
         };
 
-        for (kind, container_port, standard_port) in entries {
+        for (name_suffix, container_port, host_port) in port_entries {
             ports.push(ContainerPort {
-                name: Some(port_name(listener, kind)),
+                name: Some(port_name(listener, name_suffix)),
                 container_port,
-                host_port: (listener.r#type == ListenerType::HostPort).then_some(standard_port),
+                host_port: (listener.r#type == ListenerType::HostPort).then_some(host_port),
                 protocol: Some("TCP".to_owned()),
                 ..ContainerPort::default()
             });
@@ -125,7 +126,8 @@ pub fn listeners_of(pod: &PodSpec) -> Vec<ExternalListener> {
 }
 
 /// Builds the Services of a listener: one for the name servers, one for gRPC bootstrap if the
-/// listener has that port, and one for each broker. A HostPort listener needs none.
+/// listener has a `grpcBootstrapPort`, and one for each broker. A HostPort listener needs no
+/// Services.
 pub(super) fn services(cluster: &ValidatedClusterSpec, listener: &ListenerSpec) -> Vec<Service> {
     let service_type = match listener.r#type {
         ListenerType::NodePort => "NodePort",
@@ -134,9 +136,9 @@ pub(super) fn services(cluster: &ValidatedClusterSpec, listener: &ListenerSpec) 
         ListenerType::HostPort => return Vec::new(),
     };
 
-    // The target ports are referred to by name, and Kubernetes sends no traffic to a pod that lacks
-    // a port of that name. So a client never reaches a pod that does not have this listener yet,
-    // even if that pod uses the same port number for another listener.
+    // Refer to each target port by its name, which is specific to this listener. Kubernetes sends
+    // no traffic to a pod that lacks a port of that name. So clients never reach a pod that does
+    // not have this listener yet, even if the pod uses the same port number for another listener.
     let service_port = |name: &str, port: i32, target: &str, node_port: Option<i32>| ServicePort {
         name: Some(name.to_owned()),
         port,
@@ -149,43 +151,45 @@ pub(super) fn services(cluster: &ValidatedClusterSpec, listener: &ListenerSpec) 
         },
         ..ServicePort::default()
     };
-    let listener_service = |internal: Service, is_name_server: bool, ports: Vec<ServicePort>| {
-        let host = listener.host_of(&internal.name_any(), is_name_server);
+
+    // Each Service of the listener is derived from the internal Service for the same pods.
+    let name_server_service_name = name_server_service(cluster).name_any();
+    let listener_service = |internal: Service, ports: Vec<ServicePort>| {
+        let name = internal.name_any();
+        let is_name_server = name == name_server_service_name;
+        let host = listener.host_of(&name, is_name_server);
         derive_service(internal, service_type, listener, host.as_deref(), ports)
     };
 
     let name_server_port = service_port("remoting", NAME_SERVER_PORT, MAIN, listener.first_port);
     let mut services = vec![listener_service(
         name_server_service(cluster),
-        true,
         vec![name_server_port],
     )];
 
-    if let Some(number) = listener.grpc_bootstrap_port {
-        let service_ports = vec![service_port("grpc", number, GRPC, Some(number))];
+    if let Some(port) = listener.grpc_bootstrap_port {
+        let service_ports = vec![service_port("grpc", port, GRPC, Some(port))];
         services.push(listener_service(
             grpc_bootstrap_service(cluster),
-            false,
             service_ports,
         ));
     }
 
     for group in cluster.broker.group_numbers() {
         for ordinal in 0..cluster.broker.replicas(group) {
-            let numbers = numbered_ports(listener, group, ordinal);
-            // With `firstPort`, every broker has its own port numbers, except for a broker that is
-            // being removed. That broker gets no Service.
-            if numbers.is_none() && listener.first_port.is_some() {
+            let node_ports = numbered_ports(listener, group, ordinal);
+            // With `firstPort`, every broker is assigned its own ports. Only a broker that is being
+            // removed can lack them, and such a broker gets no Service.
+            if node_ports.is_none() && listener.first_port.is_some() {
                 continue;
             }
             let service_ports = vec![
-                service_port("remoting", BROKER_PORT, MAIN, numbers.map(|p| p.main)),
-                service_port("fast", BROKER_VIP_PORT, FAST, numbers.map(|p| p.fast)),
-                service_port("grpc", BROKER_GRPC_PORT, GRPC, numbers.map(|p| p.grpc)),
+                service_port("remoting", BROKER_PORT, MAIN, node_ports.map(|p| p.main)),
+                service_port("fast", BROKER_VIP_PORT, FAST, node_ports.map(|p| p.fast)),
+                service_port("grpc", BROKER_GRPC_PORT, GRPC, node_ports.map(|p| p.grpc)),
             ];
             services.push(listener_service(
                 broker_service(cluster, group, ordinal),
-                false,
                 service_ports,
             ));
         }
@@ -194,8 +198,9 @@ pub(super) fn services(cluster: &ValidatedClusterSpec, listener: &ListenerSpec) 
     services
 }
 
-/// Derives a listener's Service from an internal Service. The new Service selects the same pods and
-/// keeps the labels. `host` is its advertised host, if the spec configures one.
+/// Turns an internal Service into a Service of `listener`. The result selects the same pods, and
+/// keeps the internal Service's labels. `host` is the host that is advertised for the new Service,
+/// if the spec configures one.
 fn derive_service(
     mut service: Service,
     service_type: &str,
@@ -203,21 +208,23 @@ fn derive_service(
     host: Option<&str>,
     ports: Vec<ServicePort>,
 ) -> Service {
-    let name = service.name_any();
-    service.metadata.name = Some(names::listener_service(&name, &listener.name));
+    let internal_name = service.name_any();
+    service.metadata.name = Some(names::listener_service(&internal_name, &listener.name));
     service.labels_mut().extend([
         (LABEL_LISTENER.to_owned(), listener.name.clone()),
         (LABEL_LISTENER_TYPE.to_owned(), service_type.to_owned()),
     ]);
 
-    // The broker's own annotations come last, so that they override those of the listener.
+    // If this is a broker's Service, the listener may have annotations for that one broker. They
+    // are applied last, so that they override the listener's general annotations.
     let broker_annotations = listener
-        .broker(&name)
+        .broker(&internal_name)
         .into_iter()
         .flat_map(|broker| &broker.annotations);
     for (key, value) in listener.annotations.iter().chain(broker_annotations) {
-        // Skip an annotation that needs the host if there is none.
-        if host.is_some() || !value.contains(HOST_PLACEHOLDER) {
+        // Skip an annotation that contains the host placeholder, unless a host is configured.
+        let needs_host = value.contains(HOST_PLACEHOLDER);
+        if host.is_some() || !needs_host {
             let value = value.replace(HOST_PLACEHOLDER, host.unwrap_or_default());
             service.annotations_mut().insert(key.clone(), value);
         }

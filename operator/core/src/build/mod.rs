@@ -189,6 +189,10 @@ impl DesiredKubeObjects {
 
 /// Builds all objects of a cluster.
 pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
+    // This function does not know the state of the pods, so the disruption budgets assume that
+    // every missing pod will return.
+    let is_pod_given_up = |_pod: &str| false;
+
     // Begin with the objects of the name servers and of the cluster as a whole.
     let mut objects = DesiredKubeObjects {
         service_accounts: service_accounts(cluster),
@@ -198,7 +202,7 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
             name_server_nodes_service(cluster),
             grpc_bootstrap_service(cluster),
         ],
-        pod_disruption_budgets: disruption_budget::build(cluster, |_| false),
+        pod_disruption_budgets: disruption_budget::build(cluster, is_pod_given_up),
         network_policies: network_policy::build(cluster).into_iter().collect(),
         stateful_sets: vec![stateful_set::name_server(cluster)],
         deployments: Vec::new(),
@@ -219,8 +223,8 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
             .push(stateful_set::broker(cluster, group));
     }
 
-    // The ConfigMap at each index belongs to the StatefulSet at the same index. The restore
-    // ConfigMap has no StatefulSet, so it must be added after all others.
+    // The last loop below pairs each StatefulSet with the ConfigMap at the same index. The restore
+    // ConfigMap has no StatefulSet, so it must come after the ConfigMaps that have one.
     objects
         .config_maps
         .extend(backup::restore_config_map(cluster));
@@ -233,10 +237,11 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
 
     console::add(cluster, &mut objects);
 
-    for (set, config) in objects.stateful_sets.iter().zip(&objects.config_maps) {
+    // Record the settings from which each StatefulSet and its ConfigMap were generated.
+    for (set, config_map) in objects.stateful_sets.iter().zip(&objects.config_maps) {
         objects
             .records
-            .insert(set.name_any(), record(cluster, set, config));
+            .insert(set.name_any(), record(cluster, set, config_map));
     }
 
     objects
@@ -258,9 +263,12 @@ fn record(
         Some(_) => &cluster.pod_spec_hashes.broker,
     };
 
-    // The steps of failover and of a migration also change the pods, although the spec stays the
-    // same.
-    let stages = [failover::stage, migration::stage].map(|stage| stage(cluster, group));
+    // Turning on failover and migrating from Apache RocketMQ both proceed in stages. A new stage
+    // changes the pods although the spec stays the same, so the stages are recorded too.
+    let stages = [
+        failover::stage(cluster, group),
+        migration::stage(cluster, group),
+    ];
     let pool = group.map(|group| BrokerPool::clone(&cluster.broker.pool(group)));
 
     let applied = AppliedPodSettings {
@@ -581,8 +589,11 @@ fn grpc_bootstrap_service(cluster: &ValidatedClusterSpec) -> Service {
     }
 }
 
-/// Builds the headless Service of a group, which gives its pods DNS names for replication. It lists
-/// every port that is reached through a pod IP, because a service mesh routes only listed ports.
+/// Builds the headless Service of a broker group, which gives the group's pods DNS names for
+/// replication.
+///
+/// The Service lists every port to which other pods connect by pod IP, because a service mesh
+/// routes only the ports that a Service lists.
 fn broker_group_service(cluster: &ValidatedClusterSpec, group: i32) -> Service {
     let mut named_ports = vec![
         ("remoting", BROKER_PORT),

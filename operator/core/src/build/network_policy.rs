@@ -61,7 +61,7 @@ fn ingress_rules(
     spec: &api::NetworkPolicySpec,
     members: NetworkPolicyPeer,
 ) -> Vec<NetworkPolicyIngressRule> {
-    // The operator is identified by its namespace.
+    // The operator's pods are selected by the namespace in which they run.
     let namespace_label = (
         NAMESPACE_NAME.to_owned(),
         cluster.operator_namespace.clone(),
@@ -83,7 +83,8 @@ fn ingress_rules(
         metrics_ports.push(BACKUP_PORT);
     }
 
-    // The cluster's own pods may connect to all ports, and other peers only to the ports they need.
+    // The cluster's own pods may connect to all ports. Clients and metrics clients may connect only
+    // to their respective ports, and the operator to both sets of ports.
     let mut rules = vec![
         NetworkPolicyIngressRule {
             from: Some(vec![members]),
@@ -96,7 +97,10 @@ fn ingress_rules(
         // Without `consoleClients`, the console is open to the same peers as the client ports.
         rules.push(match spec.console_clients.as_slice() {
             [] => allow(&spec.clients, &operator, &[CONSOLE_PORT]),
-            peers => allow(peers, &[], &[CONSOLE_PORT]),
+            peers => {
+                let no_extra_peers = &[];
+                allow(peers, no_extra_peers, &[CONSOLE_PORT])
+            }
         });
     }
     rules

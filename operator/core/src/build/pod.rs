@@ -81,8 +81,8 @@ pub(super) fn template(pod: &PodTemplateParams<'_>) -> PodTemplateSpec {
                     .unwrap_or_else(|| names::service_account(&pod.cluster.name)),
             ),
             automount_service_account_token: Some(false),
-            // Otherwise a Service named `rocketmq` would add ROCKETMQ_… variables to the
-            // environment, and the servers read those as configuration.
+            // With service links, Kubernetes would add ROCKETMQ_… variables to the environment if a
+            // Service is named `rocketmq`. The servers would read these variables as configuration.
             enable_service_links: Some(false),
             security_context: Some(pod_security(overrides.user_id)),
             termination_grace_period_seconds: Some(pod.grace_seconds),
@@ -114,22 +114,23 @@ fn non_empty_list<T>(list: Vec<T>) -> Option<Vec<T>> {
     (!list.is_empty()).then_some(list)
 }
 
-/// Returns the `configured` resources of a container, completed with defaults: `cpu` and `memory`
-/// for the requests, and `memory_limit_mib` for the memory limit.
+/// Returns the `configured` resources of a container, with defaults for the values that the user
+/// has not set. `default_cpu` and `default_memory` are the default requests, and
+/// `default_memory_limit_mib` is the default memory limit.
 ///
 /// There is no default CPU limit, because throttling delays heartbeats and elections.
 pub(super) fn resources(
     configured: Option<&ResourceRequirements>,
-    cpu: &str,
-    memory: &str,
-    memory_limit_mib: u64,
+    default_cpu: &str,
+    default_memory: &str,
+    default_memory_limit_mib: u64,
 ) -> ResourceRequirements {
     let mut resources = configured.cloned().unwrap_or_default();
     let limits = resources.limits.get_or_insert_default();
 
-    for (name, default) in [("cpu", cpu), ("memory", memory)] {
-        // Add a default request only if the user has set no limit. With a limit, Kubernetes uses
-        // that limit as the request.
+    for (name, default) in [("cpu", default_cpu), ("memory", default_memory)] {
+        // If the user has set a limit but no request, Kubernetes uses the limit as the request. So
+        // add the default request only if there is no limit.
         if !limits.contains_key(name) {
             let requests = resources.requests.get_or_insert_default();
             requests
@@ -141,7 +142,8 @@ pub(super) fn resources(
     // Add a memory limit if the user has set none. A limit must not be lower than the request, so
     // use the request if it exceeds the default limit.
     let exceeds_default_limit = |request: &Quantity| {
-        size_bytes(&request.0).is_none_or(|bytes| bytes > u128::from(memory_limit_mib) << 20)
+        size_bytes(&request.0)
+            .is_none_or(|bytes| bytes > u128::from(default_memory_limit_mib) * 1024 * 1024)
     };
     let memory_request = resources
         .requests
@@ -149,7 +151,7 @@ pub(super) fn resources(
         .and_then(|requests| requests.get("memory"));
     let limit = match memory_request {
         Some(request) if exceeds_default_limit(request) => request.clone(),
-        _ => Quantity(format!("{memory_limit_mib}Mi")),
+        _ => Quantity(format!("{default_memory_limit_mib}Mi")),
     };
     limits.entry("memory".to_owned()).or_insert(limit);
 
@@ -191,8 +193,8 @@ fn container(pod: &PodTemplateParams<'_>) -> Container {
 fn environment(pod: &PodTemplateParams<'_>) -> Vec<EnvVar> {
     let mut env = vec![pod_name()];
 
-    // The members of a group with elections reach each other by pod IP (`brokerIP2`), without a
-    // Service or DNS. This has three advantages:
+    // In a group that elects its master, the members reach each other by pod IP (`brokerIP2`),
+    // without a Service or DNS. This has three advantages:
     // - A refused connection means that the peer's process is gone.
     // - No DNS cache can hold a stale address of a new master.
     // - Replication is unaffected when a broker's Service is pointed at other pods
@@ -205,8 +207,9 @@ fn environment(pod: &PodTemplateParams<'_>) -> Vec<EnvVar> {
     }
     env.extend(listeners::environment(pod.cluster, pod.component));
 
-    // The sidecar's port is passed as a variable, so that it arrives together with the sidecar. A
-    // configuration file would reach the brokers before their pods have the sidecar.
+    // The port of the backup sidecar is passed in an environment variable, so that a broker learns
+    // the port only when its pod gets the sidecar. A changed configuration file would also reach
+    // the old pods, which have no sidecar.
     if pod.component == ClusterComponent::Broker && pod.cluster.broker.backup.is_some() {
         env.push(EnvVar {
             name: environment_name("backupSidecarPort"),
@@ -215,12 +218,13 @@ fn environment(pod: &PodTemplateParams<'_>) -> Vec<EnvVar> {
         });
     }
 
-    // The user's variables take precedence, so that the console can run as another broker user.
-    let user_env = &pod.overrides.env;
+    // A variable in the spec's overrides replaces the security variable of the same name. For
+    // example, this lets the console sign in to the brokers with other credentials.
+    let override_env = &pod.overrides.env;
     let mut security_env = security::environment(pod.cluster, pod.component);
-    security_env.retain(|variable| !user_env.iter().any(|other| other.name == variable.name));
+    security_env.retain(|variable| !override_env.iter().any(|other| other.name == variable.name));
     env.extend(security_env);
-    env.extend(user_env.iter().cloned());
+    env.extend(override_env.iter().cloned());
 
     env
 }
@@ -331,15 +335,16 @@ fn pod_security(user_id: Option<i64>) -> PodSecurityContext {
 
 /// Returns the anti-affinity that keeps pods on different nodes, or `None` for the console.
 ///
-/// With `Required`, the brokers of a group never share a node, and neither do the name servers.
-/// Beyond that, the scheduler prefers to keep all brokers apart, and all name servers.
+/// If the spec's anti-affinity is `Required`, the brokers of a group never share a node, and
+/// neither do the name servers. In any case, the scheduler prefers a separate node for each broker,
+/// and a separate node for each name server.
 fn default_affinity(pod: &PodTemplateParams<'_>) -> Option<Affinity> {
     // The console has only one pod.
     if pod.component == ClusterComponent::Console {
         return None;
     }
 
-    // A term matches the pods of one broker group, or with `None` all pods of the same kind.
+    // Matches the pods of this pod's component on a node. `group` narrows that to one broker group.
     let node_term = |group: Option<i32>| PodAffinityTerm {
         label_selector: Some(LabelSelector {
             match_labels: Some(selector(&pod.cluster.name, Some(pod.component), group)),
@@ -348,30 +353,35 @@ fn default_affinity(pod: &PodTemplateParams<'_>) -> Option<Affinity> {
         topology_key: "kubernetes.io/hostname".to_owned(),
         ..PodAffinityTerm::default()
     };
-    let weighted = |weight: i32, group: Option<i32>| WeightedPodAffinityTerm {
-        weight,
-        pod_affinity_term: node_term(group),
+    let avoid_own_group = WeightedPodAffinityTerm {
+        weight: 100,
+        pod_affinity_term: node_term(pod.group),
+    };
+    let avoid_own_component = WeightedPodAffinityTerm {
+        weight: 50,
+        pod_affinity_term: node_term(None),
     };
 
-    // Prefer nodes without a pod of the same group, and then without a pod of the same kind. A rule
-    // that is already required is not repeated as a preference. With `Required`, that is the first
-    // rule for brokers, and the second rule for name servers.
+    // A rule that is required is not repeated as a preference. `Required` means that a broker must
+    // avoid its own group, and that a name server must avoid its own component.
     let is_required = pod.overrides.anti_affinity == AntiAffinity::Required;
     let is_broker = pod.group.is_some();
     let mut preferred = Vec::new();
     if is_broker && !is_required {
-        preferred.push(weighted(100, pod.group));
+        preferred.push(avoid_own_group);
     }
     if is_broker || !is_required {
-        preferred.push(weighted(50, None));
+        preferred.push(avoid_own_component.clone());
     }
 
-    // Spread the masters over nodes and zones, by making brokers avoid the pods with the ordinal 0,
-    // which are the masters if roles are fixed. A group has only one template, so slaves get these
-    // terms too. The effect is still strongest between two masters, because the scheduler then
-    // counts the terms of both pods.
+    // Spread the masters over nodes and zones. With fixed roles, the masters are the pods with
+    // ordinal 0, so brokers prefer to avoid those pods.
+    //
+    // Slaves get the same preference, because all pods of a group share one template. Two masters
+    // still avoid each other most strongly, because the scheduler counts the preferences of both
+    // pods.
     if is_broker && pod.cluster.mode != ClusterMode::DLedger {
-        let mut masters_by_node = weighted(50, None);
+        let mut masters_by_node = avoid_own_component;
         let selector = masters_by_node
             .pod_affinity_term
             .label_selector

@@ -61,7 +61,7 @@ pub(super) fn arguments(cluster: &ValidatedClusterSpec) -> Vec<String> {
 
     // A server presents the same certificate when it accepts a connection and when it connects to
     // another server.
-    let file = |key: &str, name: &str| format!("-Dtls.{key}={TLS_DIR}/{name}");
+    let file_option = |key: &str, name: &str| format!("-Dtls.{key}={TLS_DIR}/{name}");
     let mode = if tls.enforces() {
         ENFORCING
     } else {
@@ -69,24 +69,24 @@ pub(super) fn arguments(cluster: &ValidatedClusterSpec) -> Vec<String> {
     };
     let mut arguments = vec![
         mode.to_owned(),
-        file("server.certPath", CERTIFICATE),
-        file("server.keyPath", PRIVATE_KEY),
+        file_option("server.certPath", CERTIFICATE),
+        file_option("server.keyPath", PRIVATE_KEY),
         "-Dtls.enable=true".to_owned(),
-        file("client.certPath", CERTIFICATE),
-        file("client.keyPath", PRIVATE_KEY),
+        file_option("client.certPath", CERTIFICATE),
+        file_option("client.keyPath", PRIVATE_KEY),
     ];
 
     // Make the servers verify each other, in both directions.
     if tls.verifies_peers {
         arguments.extend([
-            file("server.trustCertPath", CA_CERTIFICATE),
+            file_option("server.trustCertPath", CA_CERTIFICATE),
             VERIFY_PEERS.to_owned(),
-            file("client.trustCertPath", CA_CERTIFICATE),
+            file_option("client.trustCertPath", CA_CERTIFICATE),
             "-Dtls.client.authServer=true".to_owned(),
         ]);
     }
 
-    // While the cluster switches from one CA to another, both are trusted.
+    // While the cluster switches from one CA to another, the servers trust both CAs.
     if tls.extra_ca.is_some() {
         arguments.push(format!(
             "-Dtls.extraTrustCertPath={EXTRA_CA_DIRECTORY}/{CA_CERTIFICATE}"
@@ -134,22 +134,23 @@ pub(super) fn environment(
     variables
 }
 
-/// Returns the environment variables that pass credentials from the internal Secrets to a pod.
-/// There are none if the pod does not sign its requests.
+/// Returns the environment variables that pass the internal user's credentials from the operator's
+/// Secrets to a pod of `component`. There are no variables if the pod does not sign its requests.
 fn credential_variables(
     cluster: &ValidatedClusterSpec,
     component: ClusterComponent,
 ) -> Vec<EnvVar> {
     let has_users = cluster.security.authentication.is_some();
-    // If people sign in at the console itself, the console uses their credentials and needs none of
-    // its own.
+    // If people sign in at the console itself and not at a proxy, the console signs requests with
+    // their credentials. It then needs no credentials of its own.
     let console_has_sign_in = cluster
         .console
         .as_ref()
         .is_some_and(|console| console.sign_in && console.proxy.is_none());
 
-    // Each pair is a variable and a key of the Secret. The servers' variable names are derived from
-    // their configuration keys, as in `config::properties::environment_name`.
+    // Each pair is the name of a variable, and the key in the Secret that holds its value. For
+    // servers, the variable's name is derived from a configuration key, as in
+    // `config::properties::environment_name`.
     let secret_keys_by_variable: &[(&str, &str)] = match component {
         ClusterComponent::NameServer if controller_requires_signatures(cluster) => {
             &[(ENV_SIGNING_CREDENTIALS, CONTROLLER_USER)]
@@ -165,20 +166,21 @@ fn credential_variables(
         _ => return Vec::new(),
     };
 
-    // Each generation of the password has its own Secret. Use the generation to sign with.
+    // Each rotation of the password creates a new generation, which has its own Secret. Take the
+    // values from the generation with which requests are currently signed.
     let rotation = cluster.security.password_rotation;
     let mut variables: Vec<EnvVar> = secret_keys_by_variable
         .iter()
         .map(|(name, key)| from_secret(cluster, rotation.signs_with, name, key))
         .collect();
 
-    // During a password renewal, servers also accept the password of the other generation.
-    let accepted_key = match component {
+    // During a rotation, servers also accept the password of a second generation.
+    let accepted_secret_key = match component {
         ClusterComponent::NameServer => Some(CONTROLLER_USER),
         ClusterComponent::Broker => Some(BROKERS_USER),
         ClusterComponent::Console => None,
     };
-    if let Some((generation, key)) = rotation.also_accepts.zip(accepted_key) {
+    if let Some((generation, key)) = rotation.also_accepts.zip(accepted_secret_key) {
         variables.push(from_secret(
             cluster,
             generation,

@@ -53,6 +53,8 @@ pub(super) fn name_server(cluster: &ValidatedClusterSpec) -> StatefulSet {
     ];
     ports.extend(controller_port(cluster));
 
+    let default_cpu_request = "50m";
+    let default_memory_request = "32Mi";
     let template = pod::template(&pod::PodTemplateParams {
         cluster,
         component: ClusterComponent::NameServer,
@@ -64,30 +66,32 @@ pub(super) fn name_server(cluster: &ValidatedClusterSpec) -> StatefulSet {
         grace_seconds: NAME_SERVER_GRACE_SECONDS,
         resources: pod::resources(
             spec.resources.as_ref(),
-            "50m",
-            "32Mi",
+            default_cpu_request,
+            default_memory_request,
             NAME_SERVER_MEMORY_LIMIT_MIB,
         ),
         overrides: &spec.pod,
     });
 
+    let broker_group = None;
+    let headless_service = names::name_server_nodes(&cluster.name);
     stateful_set(
         cluster,
         ClusterComponent::NameServer,
-        None,
-        &names::name_server_nodes(&cluster.name),
+        broker_group,
+        &headless_service,
         spec.replicas,
         template,
         &spec.storage,
     )
 }
 
-/// Builds the StatefulSet of a broker group. The settings of the group's pool override those that
-/// all brokers share.
+/// Builds the StatefulSet of a broker group. The group belongs to a pool, whose pod settings
+/// override those in `cluster.broker`.
 pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet {
     let spec = &cluster.broker;
     let pool = cluster.broker.pool(group);
-    let resources = pool
+    let configured_resources = pool
         .pod_settings
         .resources
         .as_ref()
@@ -100,6 +104,8 @@ pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet 
         ("grpc", BROKER_GRPC_PORT),
     ];
 
+    let default_cpu_request = "100m";
+    let default_memory_request = "128Mi";
     let template = pod::template(&pod::PodTemplateParams {
         cluster,
         component: ClusterComponent::Broker,
@@ -110,9 +116,9 @@ pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet 
         ports: &ports,
         grace_seconds: broker_grace_seconds(cluster),
         resources: pod::resources(
-            resources,
-            "100m",
-            "128Mi",
+            configured_resources,
+            default_cpu_request,
+            default_memory_request,
             memory::default_limit_mib(&spec.config),
         ),
         overrides: &pool.pod_settings.placement.applied_to(&spec.pod),
@@ -137,13 +143,14 @@ fn arguments(cluster: &ValidatedClusterSpec) -> Vec<String> {
     arguments
 }
 
-/// Builds the StatefulSet of a broker group, or of the name servers if `group` is `None`. `service`
-/// is the name of the headless Service that gives its pods DNS names.
+/// Builds the StatefulSet of a broker group, or of the name servers if `group` is `None`.
+///
+/// `headless_service` is the name of the Service that gives the StatefulSet's pods their DNS names.
 fn stateful_set(
     cluster: &ValidatedClusterSpec,
     component: ClusterComponent,
     group: Option<i32>,
-    service: &str,
+    headless_service: &str,
     replicas: i32,
     template: k8s_openapi::api::core::v1::PodTemplateSpec,
     storage: &StorageSpec,
@@ -158,10 +165,11 @@ fn stateful_set(
         metadata: meta(cluster, name, Some(component), group),
         spec: Some(StatefulSetSpec {
             replicas: Some(replicas),
-            service_name: Some(service.to_owned()),
+            service_name: Some(headless_service.to_owned()),
             pod_management_policy: Some("Parallel".to_owned()),
 
-            // Kubernetes must not restart pods by itself, because the plan decides their order.
+            // Kubernetes must not restart pods by itself, because the operator decides the order of
+            // the restarts.
             update_strategy: Some(StatefulSetUpdateStrategy {
                 type_: Some("OnDelete".to_owned()),
                 rolling_update: None,

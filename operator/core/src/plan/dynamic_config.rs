@@ -11,14 +11,15 @@ use crate::build::{
 use crate::keys;
 use crate::validate::ValidatedClusterSpec;
 
-/// Returns the values to set in the brokers that respond.
+/// Returns the dynamic config values that must be set in the running brokers, with one update for
+/// each broker that responds and has other values.
 ///
 /// A key that was removed from the spec is reset to its default once. Keys that were never in the
 /// spec belong to the user and are not touched.
 ///
-/// The record of a group in `objects` lists each key that was set, until the key has been reset. So
-/// the reset also happens after a restart of the operator. This function keeps the removed keys in
-/// that record for as long as a broker may have their old values.
+/// To detect removed keys even after a restart of the operator, each broker group's record lists
+/// the keys that were set. This function keeps a removed key in the group's record in `objects` for
+/// as long as a broker may still have the key's old value.
 pub(super) fn configure(
     cluster: &ValidatedClusterSpec,
     objects: &mut DesiredKubeObjects,
@@ -40,18 +41,19 @@ pub(super) fn configure(
 
         // A broker that is stopping, or is about to restart to turn failover on or off, is treated
         // like one that does not respond.
-        let server = observed
+        let server_report = observed
             .pod(&desired.pod)
             .filter(|pod| !pod.terminating && !changes_mode(cluster, &desired, pod))
             .and_then(|pod| pod.server.as_ref());
-        let Some(server) = server else {
-            // The broker may still have the old values, so they have to be reset later.
+        let Some(server_report) = server_report else {
+            // The broker may still have the old values of the removed keys. Keep these keys in the
+            // record, so that they are reset later.
             keep_recorded(objects, &desired.stateful_set, removed_keys);
             continue;
         };
 
-        let differs = |key: &str, value: &str| {
-            let running_value = server.values.get(key);
+        let differs_from_running = |key: &str, value: &str| {
+            let running_value = server_report.values.get(key);
             running_value.is_some_and(|running| !keys::values_equal(key, value, running))
         };
         let mut changes = BTreeMap::new();
@@ -62,7 +64,7 @@ pub(super) fn configure(
                 continue;
             };
             let default = definition.default_value();
-            if differs(key, &default) {
+            if differs_from_running(key, &default) {
                 changes.insert(key.clone(), default);
                 keep_recorded(objects, &desired.stateful_set, [key]);
             }
@@ -70,7 +72,7 @@ pub(super) fn configure(
 
         // Set the keys that are in the spec.
         for (key, value) in &desired_values {
-            if differs(key, value) {
+            if differs_from_running(key, value) {
                 changes.insert(key.clone(), value.clone());
             }
         }

@@ -91,30 +91,34 @@ pub(super) fn recorded_stage(observed: &ObservedCluster, set: &str) -> FailoverS
     }
 }
 
-/// Stores the recorded progress of failover in `cluster`: the stage of each group, whether a broker
-/// does not sign its requests yet, and the number of name servers that host the controller.
+/// Restores the recorded progress of failover in `cluster`:
+/// - the stage of each group;
+/// - whether any broker still sends unsigned requests;
+/// - the number of name servers that host the controller.
 ///
-/// Returns a refusal if the spec changes the number of name servers while it still asks for
-/// failover.
+/// Returns a refusal if the spec changes the number of name servers while failover is still
+/// requested. Otherwise returns `None`.
 pub(super) fn recall(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> Option<RejectedSpecChange> {
-    let controllers = recorded_controllers(&cluster.name, observed);
+    let controller_count = recorded_controllers(&cluster.name, observed);
     let is_new_cluster = !exists(observed, &names::name_server(&cluster.name));
     let failover = &mut cluster.failover;
 
     for group in cluster.broker.group_numbers() {
-        let set = names::broker_group(&cluster.name, group);
-        let stage = match recorded_stage(observed, &set) {
-            // A group that still has failover goes straight to the requested durability, because
-            // that is set in running brokers.
+        let stateful_set = names::broker_group(&cluster.name, group);
+        let stage = match recorded_stage(observed, &stateful_set) {
+            // The group has failover, and the spec asks for it. At most the data durability
+            // differs, and running brokers can change that. So go straight to the wanted stage.
             FailoverStage::On(_) | FailoverStage::Leaving if failover.is_wanted() => {
                 failover.wanted
             }
-            // A new group starts in its final stage if the name servers are new too, or
-            // already host the controller.
-            _ if !exists(observed, &set) && (is_new_cluster || controllers.is_some()) => {
+            // A new group skips the rollout and starts in the wanted stage. That requires name
+            // servers that are new too, or that already host the controller.
+            _ if !exists(observed, &stateful_set)
+                && (is_new_cluster || controller_count.is_some()) =>
+            {
                 failover.wanted
             }
             stage => stage,
@@ -122,6 +126,8 @@ pub(super) fn recall(
         failover.set_stage(group, stage);
     }
 
+    // Only broker pods belong to a group. A broker without `password_rotation` has no password with
+    // which to sign its requests.
     let is_unsigned_broker =
         |pod: &ObservedPod| names::group_of(&pod.name).is_some() && pod.password_rotation.is_none();
     failover.has_unsigned_brokers = cluster.security.authentication.is_some()
@@ -129,7 +135,8 @@ pub(super) fn recall(
 
     // The number of name servers is fixed for as long as they host the controller, so the recorded
     // number overrides the spec.
-    let recorded_count = controllers?;
+    // Without a recorded number, the name servers host no controller and nothing is refused.
+    let recorded_count = controller_count?;
     let requested_count = cluster.name_server.replicas;
     failover.controllers = Some(recorded_count);
     cluster.name_server.replicas = recorded_count;
@@ -151,9 +158,11 @@ pub(super) struct FailoverRolloutPlan {
 
 /// Takes the next step in turning failover on or off, and stores the new stage in `cluster`.
 ///
-/// One call advances one group, or removes the controller from the name servers once no group uses
-/// it. Until the rollout has finished, the returned plan says what is happening or what it waits
-/// for.
+/// One call advances one broker group. Once no group uses failover any more, a last call removes
+/// the controller from the name servers.
+///
+/// Until the rollout has finished, the returned plan has a status message that says what is
+/// happening, or what the rollout waits for.
 pub(super) fn advance(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -162,34 +171,39 @@ pub(super) fn advance(
         return FailoverRolloutPlan::default();
     }
 
-    // `staged` holds the groups that have not reached the requested stage. One that is halfway
-    // through turning failover off (`Leaving`) finishes before another one begins.
+    // `staged` holds the groups that have not reached the requested stage. Prefer a group that is
+    // halfway through turning failover off (`Leaving`), so that it finishes before another group
+    // begins.
     let staged = &cluster.failover.staged;
     let next_group = staged
         .iter()
         .find(|(_, stage)| **stage == FailoverStage::Leaving)
         .or(staged.first_key_value())
-        .map(|(number, stage)| (*number, *stage));
+        .map(|(group_number, stage)| (*group_number, *stage));
 
-    // `subject` names the change for the status message, as in "on in broker-0". `outcome` is `Ok`
-    // if the change has advanced, and otherwise says why it has to wait.
-    let mut step = None;
-    let (subject, outcome) = match next_group {
-        Some((number, stage)) => {
-            let group = ObservedBrokerGroup::observe(cluster, observed, number);
+    // `change_text` completes the status message, as in "failover is being turned on in broker-0".
+    // `outcome` is `Ok` if the rollout has advanced, and otherwise holds the reason for waiting.
+    let mut membership_step = None;
+    let (change_text, outcome) = match next_group {
+        Some((group_number, stage)) => {
+            let group = ObservedBrokerGroup::observe(cluster, observed, group_number);
             let (direction, next_stage) = match stage {
                 FailoverStage::Off => ("on", turn_on(cluster, observed, &group)),
-                FailoverStage::On(_) => ("off", turn_off(cluster, observed, &group, &mut step)),
+                FailoverStage::On(_) => (
+                    "off",
+                    turn_off(cluster, observed, &group, &mut membership_step),
+                ),
                 FailoverStage::Leaving => ("off", finish_leaving(observed, &group)),
             };
             debug_assert!(
                 next_stage != Ok(FailoverStage::Off) || !has_seen_election(observed, &group, stage),
-                "group {number} gets a fixed master beside an elected one"
+                "group {group_number} gets a fixed master beside an elected one"
             );
-            let outcome = next_stage.map(|stage| cluster.failover.set_stage(number, stage));
+            let outcome = next_stage.map(|stage| cluster.failover.set_stage(group_number, stage));
             (format!("{direction} in {}", group.name), outcome)
         }
-        // All groups have fixed roles, so only the controller is left to remove.
+        // No group is left to advance. The rollout is unfinished only because the name servers
+        // still host the unused controller, so remove it.
         None => {
             let outcome = check_controller_unused(cluster, observed);
             if outcome.is_ok() {
@@ -200,10 +214,13 @@ pub(super) fn advance(
     };
 
     let waiting = Some(match outcome {
-        Ok(()) => format!("failover is being turned {subject}"),
-        Err(why) => format!("failover is not turned {subject} yet: {why}"),
+        Ok(()) => format!("failover is being turned {change_text}"),
+        Err(why) => format!("failover is not turned {change_text} yet: {why}"),
     });
-    FailoverRolloutPlan { step, waiting }
+    FailoverRolloutPlan {
+        step: membership_step,
+        waiting,
+    }
 }
 
 /// Whether a broker has seen an election that rules out fixed roles. If `stage` is `Leaving`, the
@@ -302,13 +319,16 @@ fn turn_on(
 
 const NO_CONTROLLER: &str = "the name servers have not elected a leader of their controller";
 
-/// Returns the next stage of a group that turns failover off, or why it must wait. Sets `step` if
-/// the first broker has to become the master first.
+/// Returns the next stage of a group that is turning failover off, or the reason why the group must
+/// wait.
+///
+/// Without failover, the group's first broker is its fixed master. If another broker is the master
+/// now, this function sets `promotion_step` to the promotion of the first broker.
 fn turn_off(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     group: &ObservedBrokerGroup,
-    step: &mut Option<PlannedMembershipStep>,
+    promotion_step: &mut Option<PlannedMembershipStep>,
 ) -> Result<FailoverStage, String> {
     // The user may remove failover before the first election. The first broker then still has every
     // message, so the group can return to fixed roles at once.
@@ -327,7 +347,7 @@ fn turn_off(
     if group.master.as_ref() == Some(&first_broker) {
         return Ok(FailoverStage::Leaving);
     }
-    *step = promotion(
+    *promotion_step = promotion(
         observed,
         group,
         &first_broker,

@@ -33,12 +33,12 @@ pub struct SpecChangeForecast {
     pub blocking_topics: Vec<String>,
 }
 
-/// Predicts the effects of a change from `old` to `new`. Both specs must have been validated with
-/// the same defaults.
+/// Predicts what changing a cluster's spec from `old` to `new` does to its pods and ordered topics.
+/// Both specs must have been validated with the same defaults.
 ///
-/// `live` holds the cluster's StatefulSets. `ordered_topics` gives the number of broker groups of
-/// each ordered or compacted topic; the topic is assumed to be on the groups with the lowest
-/// numbers.
+/// `live` holds the cluster's existing StatefulSets. `ordered_topics` maps each ordered or
+/// compacted topic to the number of broker groups that host it. A topic is assumed to be on the
+/// groups with the lowest numbers.
 pub fn forecast(
     old: &ValidatedClusterSpec,
     new: &ValidatedClusterSpec,
@@ -53,43 +53,56 @@ pub fn forecast(
     let mut old_pods = stateful_sets_by_pod(old);
     let new_pods = stateful_sets_by_pod(new);
 
-    // `effective` is the new spec without the changes of storage class that will be refused.
-    let mut effective = new.clone();
-    let moving_sets = forecast_class_changes(old, &mut effective, &mut forecast);
+    // The operator refuses some changes of the storage class. `effective_spec` is the new spec
+    // without those changes.
+    let mut effective_spec = new.clone();
+    let sets_changing_class = forecast_class_changes(old, &mut effective_spec, &mut forecast);
     let old_objects = build(old);
-    let new_objects = build(&effective);
-    let live_records = StatefulSetRecord::read_all(live.iter().map(|set| &set.metadata));
+    let new_objects = build(&effective_spec);
+    let live_records =
+        StatefulSetRecord::read_all(live.iter().map(|stateful_set| &stateful_set.metadata));
 
-    // Each pod that remains is taken out of `old_pods`, so only the removed pods are left there.
-    for (pod, set) in new_pods {
+    // The loop removes from `old_pods` every pod that also exists in the new spec. The pods that
+    // are left at the end are those that the change deletes.
+    for (pod, stateful_set) in new_pods {
         if old_pods.remove(&pod).is_none() {
             forecast.created.push(pod);
             continue;
         }
 
-        let old_file = old_objects.config_of(&pod).unwrap_or_default();
-        let new_file = new_objects.config_of(&pod).unwrap_or_default();
-        let [mut restart_reasons, dynamic_keys] = changed_keys(old_file, new_file);
+        let old_config = old_objects.config_of(&pod).unwrap_or_default();
+        let new_config = new_objects.config_of(&pod).unwrap_or_default();
 
-        let old_settings = old_objects.records.get(&set).map(|record| &record.applied);
-        let new_settings = new_objects.records.get(&set).map(|record| &record.applied);
+        // Each changed key that cannot be set in a running broker is a reason for a restart.
+        let [mut restart_reasons, dynamic_keys] = changed_keys(old_config, new_config);
+
+        let old_settings = old_objects
+            .records
+            .get(&stateful_set)
+            .map(|record| &record.applied);
+        let new_settings = new_objects
+            .records
+            .get(&stateful_set)
+            .map(|record| &record.applied);
         if old_settings.map(|applied| &applied.template)
             != new_settings.map(|applied| &applied.template)
         {
             restart_reasons.push("pod settings".to_owned());
         }
-        if moving_sets.contains(&set) {
+        if sets_changing_class.contains(&stateful_set) {
             restart_reasons.push("another storage class".to_owned());
         }
 
-        // An update of the operator may be waiting for the cluster's turn. It is applied at once if
-        // the user's change affects the pods: the spec differs from the applied one, and leads to
-        // other pod settings.
-        if let (Some(live_record), Some(new_settings)) = (live_records.get(&set), new_settings)
+        // After an upgrade of the operator, new pod settings may be pending for this StatefulSet.
+        // That pending update is applied at once if the user's change affects the pods anyway. This
+        // is the case if the new spec differs from the applied spec (`spec_hash`), and gives other
+        // pod settings than the old spec (`fingerprint`).
+        if let (Some(live_record), Some(new_settings)) =
+            (live_records.get(&stateful_set), new_settings)
             && live_record.pending_update.is_some()
             && live_record.applied.spec_hash != new_settings.spec_hash
             && old_settings.map(|applied| update::fingerprint(old, applied))
-                != Some(update::fingerprint(&effective, new_settings))
+                != Some(update::fingerprint(&effective_spec, new_settings))
         {
             restart_reasons.push("the pending update of the operator".to_owned());
         }
@@ -102,8 +115,8 @@ pub fn forecast(
     }
     forecast.removed = old_pods.into_keys().collect();
 
-    if !effective.hibernated {
-        forecast_key_moves(old, &effective, ordered_topics, &mut forecast);
+    if !effective_spec.hibernated {
+        forecast_key_moves(old, &effective_spec, ordered_topics, &mut forecast);
     }
     forecast
 }
@@ -142,8 +155,10 @@ fn forecast_class_changes(
     moving_sets
 }
 
-/// Adds to `forecast` the ordered topics whose keys move to other queues, and those that block the
-/// removal of a group.
+/// Adds two lists of ordered topics to `forecast`: the topics whose message keys move to other
+/// queues, and the topics that block the removal of a broker group.
+///
+/// `ordered_topics` maps each topic to the number of broker groups that host it.
 fn forecast_key_moves(
     old: &ValidatedClusterSpec,
     new: &ValidatedClusterSpec,
@@ -161,8 +176,8 @@ fn forecast_key_moves(
 
     for (topic, &group_count) in ordered_topics {
         // The topic is assumed to be on the groups with the lowest numbers. It stays on these
-        // unless the user lists it in `rebalanceTopics`, which spreads it over all groups of the
-        // new spec.
+        // groups unless the user lists it in `rebalanceTopics`. A listed topic spreads over all
+        // groups of the new spec.
         let old_groups: BTreeSet<i32> = old
             .broker
             .groups
@@ -177,11 +192,12 @@ fn forecast_key_moves(
             &old_groups
         };
 
-        // A key's queue depends on the set of writable queues, so any change of that set moves
-        // keys.
         if !new_groups.is_subset(desired_groups) {
+            // The topic stays on a group that the new spec removes.
             forecast.blocking_topics.push(topic.clone());
         } else if writable_groups(old, &old_groups) != writable_groups(new, new_groups) {
+            // Producers choose a key's queue from the writable queues, so any change of the writable
+            // groups moves keys.
             forecast.key_moves.push(topic.clone());
         }
     }

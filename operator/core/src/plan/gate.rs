@@ -147,8 +147,9 @@ impl<'a> SafetyGate<'a> {
                 self.restart_keeps_queues(desired, pod)?;
                 self.keeps_readable_queues(desired, pod)?;
 
-                // Unproven settings are kept only from healthy brokers. They may repair an
-                // unhealthy one.
+                // Do not restart a healthy broker with an image that is still being checked, or
+                // while a failed send check could spread. An unhealthy broker may restart anyway,
+                // because the new settings may repair it.
                 if check_healthy(self.observed, desired, None).is_ok() {
                     self.has_proven_image()?;
                     self.spreads_no_failure(desired.group)?;
@@ -269,8 +270,9 @@ impl<'a> SafetyGate<'a> {
         Ok(())
     }
 
-    /// Checks that moving the queues of a group changes the queue of no message key. When the
-    /// queues of a topic change, its keys map to other queues, and only the user may allow that.
+    /// Checks that moving the queues of a group to other groups does not break the order of any
+    /// message key. When the queues of a topic change, its keys map to other queues, and only the
+    /// user may allow that.
     fn keeps_keys(&self, group: i32) -> Result<(), StepBlocker> {
         let Some((_, inventory)) = self.inventories().get(&group) else {
             return StepRisk::KeyOrder.waits(self.no_answer(group));
@@ -294,8 +296,11 @@ impl<'a> SafetyGate<'a> {
         }
 
         // The keys of an ordered or compacted topic are pinned to their queues, unless
-        // `rebalanceTopics` lists the topic. A group with an empty volume lacks these topics for a
-        // moment, so those that are only recorded as placed on it are included.
+        // `rebalanceTopics` lists the topic.
+        //
+        // A group that has started with an empty volume lacks its ordered topics for a moment. So
+        // also include the topics that are recorded as placed on the group, but are missing from
+        // its inventory.
         let missing_topics = self
             .observed
             .topic_placements

@@ -146,7 +146,7 @@ impl ObservedBrokerGroup {
         if cluster.mode == ClusterMode::DLedger {
             state.observe_members(cluster, &pods);
         } else if cluster.failover.stage(group) == FailoverStage::Off {
-            state.observe_slaves(cluster, &pods);
+            state.observe_fixed_roles(cluster, &pods);
         } else {
             state.observe_failover(cluster, observed, &pods);
         }
@@ -183,29 +183,29 @@ impl ObservedBrokerGroup {
     }
 
     /// Fills in the state of a group with fixed roles, whose first broker is the master. `pods`
-    /// holds the ordinal of each broker, and its pod if that exists.
-    fn observe_slaves(
+    /// holds each broker's ordinal and, if it exists, its pod.
+    fn observe_fixed_roles(
         &mut self,
         cluster: &ValidatedClusterSpec,
         pods: &[(i32, Option<&ObservedPod>)],
     ) {
         let first_pod = pods.first().and_then(|(_, pod)| *pod);
         let first_server = first_pod.and_then(|pod| pod.server.as_ref());
-        let first_status = first_server.map(|server| &server.replication);
+        let first_replication = first_server.map(|server| &server.replication);
 
         for (ordinal, pod) in pods {
             let mut broker = self.replica_state(cluster, *ordinal);
             broker.role = configured_role(cluster, self.group, *ordinal);
             broker.broker_id = pod.and_then(|pod| pod.server.as_ref()?.broker_id);
-            if let Some(ReplicationStatus::Master { end, slaves }) = first_status {
+            if let Some(ReplicationStatus::Master { end, slaves }) = first_replication {
                 broker.compare_with_fixed_master(*pod, *end, slaves);
             }
             self.brokers.push(broker);
         }
 
-        // A synchronous master acknowledges no messages while none of its slaves is in sync. After
-        // a change of the mode, a master stays synchronous until it restarts, so its running role
-        // matters too.
+        // A synchronous master acknowledges no messages while none of its slaves is in sync. The
+        // spec's mode alone does not tell whether the master is synchronous: after a change of the
+        // mode, the master keeps its old `brokerRole` until it restarts.
         let running_role = first_server.and_then(|server| server.values.get("brokerRole"));
         let is_synchronous = cluster.mode == ClusterMode::MasterSlaveSync
             || running_role.is_some_and(|role| role == "SYNC_MASTER");
@@ -213,10 +213,10 @@ impl ObservedBrokerGroup {
             && self.brokers.len() > 1
             && self.brokers[1..].iter().all(|b| b.in_sync == Some(false));
 
-        // The first broker is the master only if it is ready and registered. In a migration it is a
-        // slave of the old master instead, and after the takeover it stays a slave until it has
-        // restarted.
-        let runs_as_slave = matches!(first_status, Some(ReplicationStatus::Slave { .. }));
+        // The first broker counts as the master only if it is ready and registered, and is not a
+        // slave. It is a slave during a migration from another cluster, when it follows that
+        // cluster's master. After the migration it still runs as a slave until it restarts.
+        let runs_as_slave = matches!(first_replication, Some(ReplicationStatus::Slave { .. }));
         let is_registered = first_server.is_some_and(|server| server.registered);
         if is_registered && !runs_as_slave && !cluster.broker.follows_source(self.group) {
             self.master = first_pod
@@ -225,8 +225,8 @@ impl ObservedBrokerGroup {
         }
     }
 
-    /// Fills in the state of a group with failover, from the reports of its members and of the
-    /// controller. `pods` holds the ordinal of each broker, and its pod if that exists.
+    /// Fills in the state of a group with failover, from the reports of the group's members and of
+    /// the failover controller. `pods` holds each broker's ordinal and, if it exists, its pod.
     fn observe_failover(
         &mut self,
         cluster: &ValidatedClusterSpec,
@@ -234,36 +234,42 @@ impl ObservedBrokerGroup {
         pods: &[(i32, Option<&ObservedPod>)],
     ) {
         let members = || pods.iter().filter_map(|(_, pod)| (*pod)?.failover_status());
-        let controller_row = observed
-            .controller()
-            .and_then(|(_, rows)| rows.iter().find(|row| row.broker_name == self.name));
+        let controller_report = observed.controller().and_then(|(_, reports)| {
+            reports
+                .iter()
+                .find(|report| report.broker_name == self.name)
+        });
 
-        // Use the newest state of the group that anybody reports. The controller is queried before
-        // the members, so a member may know a newer one.
+        // The members and the controller each report a state of the group. Use the newest state. A
+        // member's state may be newer than the controller's, because the controller is queried
+        // first.
         let state = members()
             .filter_map(|member| member.state.as_ref())
-            .chain(controller_row.and_then(|row| row.state.as_ref()))
+            .chain(controller_report.and_then(|report| report.state.as_ref()))
             .max_by_key(|state| (state.epoch, state.version));
-        // A master that was replaced may not know it yet, so only a member that claims the role in
-        // the newest epoch is the master.
+        // A master that was replaced may still claim to be the master. So accept that claim only
+        // from a member that has seen the newest epoch.
         let master = members().find(|member| {
             member.is_master && state.is_some_and(|state| state.epoch == member.report.seen_epoch)
         });
 
-        let mut pods_by_id = BTreeMap::new();
+        let mut pods_by_replica_id = BTreeMap::new();
         for (ordinal, pod) in pods {
             let mut broker = self.replica_state(cluster, *ordinal);
             broker.broker_id = pod.and_then(|pod| pod.server.as_ref()?.broker_id);
             let status = pod.and_then(ObservedPod::failover_status);
 
-            // A broker's id is normally its ordinal plus one, and 0 means that it has none yet. A
-            // reported id takes precedence, because a store that comes from elsewhere keeps its id.
+            // Map the broker's replica id to its pod. The id is normally the ordinal plus one. But
+            // a store that was moved here keeps its old id, so an id that the broker reports takes
+            // precedence. A reported id of 0 means that the broker has no id yet.
             let reported_id = status.map(|status| status.report.id).filter(|id| *id != 0);
             if let Some(id) = reported_id {
-                pods_by_id.insert(id, broker.pod.clone());
+                pods_by_replica_id.insert(id, broker.pod.clone());
             } else {
                 let id = ReplicaId::from(ordinal.unsigned_abs()) + 1;
-                pods_by_id.entry(id).or_insert_with(|| broker.pod.clone());
+                pods_by_replica_id
+                    .entry(id)
+                    .or_insert_with(|| broker.pod.clone());
             }
 
             // Without a master, the broker's role and lag stay unknown.
@@ -279,17 +285,17 @@ impl ObservedBrokerGroup {
         self.lacks_in_sync_slave = master.is_some_and(|master| master.refuses_sends);
         self.failover = Some(ObservedFailoverGroup {
             state: state.cloned(),
-            pods: pods_by_id,
+            pods: pods_by_replica_id,
             has_controller: master.is_some_and(|master| master.has_controller),
             refuses_sends: master.is_some_and(|master| master.refuses_sends),
-            problem: controller_row
-                .and_then(|row| row.problem.clone())
+            problem: controller_report
+                .and_then(|report| report.problem.clone())
                 .or_else(|| members().find_map(|member| member.problem.clone())),
         });
     }
 
-    /// Fills in the state of a dledger group, from the report of its leader. `pods` holds the
-    /// ordinal of each broker, and its pod if that exists.
+    /// Fills in the state of a dledger group, from the report of the group's leader. `pods` holds
+    /// each broker's ordinal and, if it exists, its pod.
     fn observe_members(
         &mut self,
         cluster: &ValidatedClusterSpec,
@@ -317,8 +323,8 @@ impl ObservedBrokerGroup {
                     BrokerStatusRole::Slave
                 };
 
-                // A member gets a role only if it responds itself. The rest is the leader's view of
-                // it.
+                // A member gets a role only if the member itself has responded. Its lag, sync state
+                // and voter flag come from the leader's report.
                 broker.role = raft_report(*pod).is_some().then_some(role);
                 broker.lag_bytes = peer.map(|peer| if is_leader { 0 } else { peer.lag_bytes });
                 broker.in_sync = Some(peer.is_some_and(|peer| is_leader || peer.caught_up()));
@@ -373,13 +379,13 @@ impl ObservedReplica {
         self.in_sync = Some(has_caught_up && follows);
     }
 
-    /// Sets the role, the lag and the sync state of a broker with failover. `status` is the
-    /// broker's own report, if it responds.
+    /// Sets this broker's role, lag and `in_sync` flag by comparing it with the elected `master`.
+    /// `status` is this broker's own report, or `None` if the broker does not respond.
     fn compare_with_elected_master(
         &mut self,
         status: Option<&ReplicaFailoverStatus>,
         master: &ReplicaFailoverStatus,
-        state: &BrokerGroupState,
+        group_state: &BrokerGroupState,
     ) {
         let Some(status) = status else {
             self.in_sync = Some(false);
@@ -389,12 +395,13 @@ impl ObservedReplica {
         let report = &status.report;
         let is_master = report.id == master.report.id;
 
-        // A slave is in sync if the controller lists it as such, and its own report agrees: it
-        // follows the master of the current epoch, and its log is trusted.
-        let follows = state.in_sync.contains(&report.id)
+        // A slave is in sync if the controller lists it as in sync, and the slave's own report
+        // agrees: the slave follows the master of the current epoch, and is sure to have everything
+        // that it has acknowledged (`is_trusted`).
+        let is_in_sync_slave = group_state.in_sync.contains(&report.id)
             && report.activity == ReplicaActivityInEpoch::Following
             && report.is_trusted
-            && report.seen_epoch == state.epoch;
+            && report.seen_epoch == group_state.epoch;
         let lag = master
             .report
             .max_phy_offset
@@ -406,6 +413,6 @@ impl ObservedReplica {
             BrokerStatusRole::Slave
         });
         self.lag_bytes = lag.try_into().ok();
-        self.in_sync = Some(is_master || follows);
+        self.in_sync = Some(is_master || is_in_sync_slave);
     }
 }

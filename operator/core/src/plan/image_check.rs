@@ -59,40 +59,46 @@ pub fn image_check_failed(pod: &Pod, why: &str) -> RejectedSpecChange {
     }
 }
 
-/// Decides which image checks a change needs, and which StatefulSets have to wait for them. A check
-/// that has failed is reported as a refusal.
+/// Decides which new images must be tried in a check pod first, and which StatefulSets have to wait
+/// for these checks. A failed check is reported as a refusal.
 ///
-/// `is_good` says whether an image has worked before. Such an image needs no check.
+/// `has_worked_before` says whether an image is known to work. Such an image needs no check.
 pub(super) fn decide(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
-    is_good: impl Fn(&str) -> bool,
+    has_worked_before: impl Fn(&str) -> bool,
 ) -> ImageCheckPlan {
     let mut plan = ImageCheckPlan::default();
     if cluster.skip_image_check || has_desired_images(cluster, observed) {
         return plan;
     }
 
-    // Find the StatefulSets whose new images need a check, and hold their old settings. They share
-    // equal check pods, so there is one for the name servers, and one for each placement of
-    // brokers.
+    // Find the StatefulSets whose new images need a check. They are held, which means that they
+    // keep their old settings for now.
     let mut check_pods = Vec::new();
     let (mut objects, _) = build_effective(cluster, observed);
-    for set in objects.stateful_sets {
-        let name = set.name_any();
-        let Some(new_settings) = objects.records.remove(&name).map(|record| record.applied) else {
+    for stateful_set in objects.stateful_sets {
+        let set_name = stateful_set.name_any();
+        let Some(new_settings) = objects
+            .records
+            .remove(&set_name)
+            .map(|record| record.applied)
+        else {
             continue;
         };
-        let Some(old_settings) = settings_to_hold(cluster, observed, &name, &new_settings) else {
+        let Some(old_settings) = settings_to_hold(cluster, observed, &set_name, &new_settings)
+        else {
             continue;
         };
 
-        if needs_check(&old_settings, &new_settings, &is_good) {
-            let pod = image_check_pod(cluster, &set);
+        if needs_check(&old_settings, &new_settings, &has_worked_before) {
+            // StatefulSets that need an identical check pod share it. So there is one pod for the
+            // name servers, and one for each placement of brokers.
+            let pod = image_check_pod(cluster, &stateful_set);
             if !check_pods.contains(&pod) {
                 check_pods.push(pod);
             }
-            plan.held.insert(name, old_settings);
+            plan.held.insert(set_name, old_settings);
         }
     }
 
@@ -110,6 +116,7 @@ pub(super) fn decide(
                 plan.refusal
                     .get_or_insert_with(|| image_check_failed(pod, why));
             }
+            // The check has not finished yet.
             None => {}
         }
         let waiting = format!("the pod {} checks the new image", pod.name_any());

@@ -48,27 +48,30 @@ fn is_silent(pod: &ObservedPod) -> bool {
     pod.ready && !pod.terminating && pod.server.is_none()
 }
 
-/// Lends the Services of the brokers that are down or about to restart, by changing their selectors
-/// in the plan. Local clusters have no Services to lend.
+/// Lends the Services of each broker that is down or about to restart to the other brokers of its
+/// group, so that clients that use the broker's address reach one of them. This changes the
+/// Services' selectors in the plan. Local clusters have no Services to lend.
 pub fn lend_services(plan: &mut ReconcilePlan, observed: &ObservedCluster) {
-    let restarts = Vec::from_iter(plan.restarts().iter().map(|restart| restart.pod.clone()));
+    let restarting_pods = Vec::from_iter(plan.restarts().iter().map(|restart| restart.pod.clone()));
     let serving_pod = |name: &str| {
-        observed
-            .pod(name)
-            .filter(|pod| !pod.terminating && pod.server.is_some() && !restarts.contains(&pod.name))
+        observed.pod(name).filter(|pod| {
+            !pod.terminating && pod.server.is_some() && !restarting_pods.contains(&pod.name)
+        })
     };
 
     for group in lending_groups(&plan.cluster, observed) {
-        let pods = || group.brokers.iter().map(|broker| &broker.pod);
+        let pod_names = || group.brokers.iter().map(|broker| &broker.pod);
 
         // Lending helps only if a ready broker is left to receive the connections.
-        if !pods().any(|name| serving_pod(name).is_some_and(|pod| pod.ready)) {
+        if !pod_names().any(|name| serving_pod(name).is_some_and(|pod| pod.ready)) {
             continue;
         }
 
-        for absent_pod in pods().filter(|name| serving_pod(name).is_none()) {
-            // Normally the Services select all ready pods of the group (`None`). But a silent pod
-            // is itself among the ready pods, so its Services must select the master.
+        for absent_pod in pod_names().filter(|name| serving_pod(name).is_none()) {
+            // Normally the lent Services select all ready pods of the group, which a `target` of
+            // `None` stands for. A silent pod does not respond, but Kubernetes still considers it
+            // ready, so it would be selected too. The Services of a silent pod therefore select
+            // only the master.
             let target = if observed.pod(absent_pod).is_some_and(is_silent) {
                 let Some(master) = &group.master else {
                     continue;
@@ -82,8 +85,8 @@ pub fn lend_services(plan: &mut ReconcilePlan, observed: &ObservedCluster) {
     }
 }
 
-/// Points all Services of `pod` at the pod `target`, or at all ready pods of its group if there is
-/// no target.
+/// Changes the selectors of all Services of `pod`, so that they select the pod `target`. If
+/// `target` is `None`, they select all ready pods of `pod`'s broker group.
 fn redirect_services(
     cluster: &ValidatedClusterSpec,
     objects: &mut DesiredKubeObjects,
@@ -111,6 +114,7 @@ fn redirect_services(
         if let Some(target) = target {
             selector.insert(LABEL_POD_NAME.to_owned(), target.to_owned());
         } else {
+            // Without the pod name, the selector matches the whole group.
             selector.remove(LABEL_POD_NAME);
 
             // Only ready pods may receive the connections.

@@ -150,10 +150,10 @@ pub fn recall(
     })
 }
 
-/// Takes the next migration step of each group, and stores the new stages in `cluster`. Problems
-/// that only the user can solve are added to `refusals`.
+/// Takes the next migration step of each broker group, and stores the groups' new stages in
+/// `cluster`. Problems that only the user can solve are added to `refusals`.
 ///
-/// If `may_act` is false, it only reports the status and the refusals.
+/// If `may_act` is false, no step is taken: the function only reports the status and the refusals.
 pub(super) fn advance(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -176,6 +176,9 @@ pub(super) fn advance(
         };
         let stage = migration.stages.get(&group).cloned().unwrap_or_default();
         let decision = planner.decide(stage);
+
+        // A group that still replicates from its old master (the source) may take over only if the
+        // source is closed, and the group has copied the source's whole log.
         debug_assert!(
             decision.stage != MigrationStage::TakenOver
                 || !cluster.broker.follows_source(group)
@@ -188,9 +191,9 @@ pub(super) fn advance(
 
         refusals.extend(planner.reject_second_master());
         refusals.extend(planner.reject_incomplete_copy());
-        // A group waits in the stage `Created` if its `takeOver` entry is older than the group
-        // itself. Such an entry may have been meant for an earlier cluster, so it is refused until
-        // the user removes it.
+        // A group stays pending in the stage `Created` if `takeOver` in the spec already listed the
+        // group before the group existed. That request may have been meant for an earlier cluster,
+        // so it is refused until the user removes it.
         if decision.stage == MigrationStage::Created && decision.is_pending {
             refusals.push(RejectedSpecChange {
                 reason: RefusalReason::TakeoverRefused,
@@ -211,20 +214,25 @@ pub(super) fn advance(
         if may_act {
             plan.updates.extend(decision.update);
             migration.stages.insert(group, decision.stage);
-            // Store the stage at once, so that the next group sees that this takeover has begun.
+            // Store the stage in `cluster` at once, so that the planner of the next group sees
+            // whether this group has begun its takeover.
             cluster.broker.migration = Some(migration.clone());
         }
     }
     plan
 }
 
-/// Returns the restart of a first broker that has taken over but still runs as a slave. The other
-/// slaves have no master until it restarts, so it cannot wait for its turn in a rolling restart.
+/// Returns a restart that promotes a broker to master during a migration, if such a restart is due.
+///
+/// The first broker of a group (ordinal 0) takes over from the old master, but runs as a slave
+/// until it restarts. Meanwhile the other slaves have no master, so this restart cannot wait for
+/// its turn in a rolling restart.
 pub(super) fn promotion(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     outdated: &[OutdatedPod],
 ) -> Option<PodRestart> {
+    // There is nothing to promote unless a migration is configured.
     cluster.broker.migration.as_ref()?;
 
     let mut taken_over_groups = cluster
@@ -242,11 +250,19 @@ pub(super) fn promotion(
 
         let stateful_set = names::broker_group(&cluster.name, group);
         let revision = target_revision(observed.stateful_set(&stateful_set))?;
+
+        // Skip the group if it is not safe to stop its pods now.
         let gate = SafetyGate::new(cluster, observed);
         gate.check(GatedStep::StopPods(&stateful_set)).ok()?;
 
-        // The pod must be outdated, which shows that a restart gives it the config of a master.
-        (is_slave && outdated.iter().any(|old| old.pod == pod.name)).then(|| PodRestart {
+        // Only an outdated pod gets a new config by restarting, and the new config makes it a
+        // master.
+        let is_outdated = || {
+            outdated
+                .iter()
+                .any(|outdated_pod| outdated_pod.pod == pod.name)
+        };
+        (is_slave && is_outdated()).then(|| PodRestart {
             pod: pod.name.clone(),
             evict: false,
             uid: pod.uid.clone(),
@@ -321,49 +337,57 @@ impl GroupMigrationPlanner<'_> {
 
     /// Returns the next step of the group, which is currently in `stage`.
     ///
-    /// A group follows its source until the user requests the takeover. Then the source is closed,
-    /// and the first broker takes over. A takeover that has begun is cancelled if the user
-    /// withdraws the request, or if the copy loses its oldest messages.
+    /// A group replicates from its old master, the source, until the user requests the takeover.
+    /// Then the source is closed, and the group's first broker becomes the master. A takeover that
+    /// has begun is cancelled if the user withdraws the request, or if the group's copy of the log
+    /// loses its oldest messages.
     fn decide(&self, stage: MigrationStage) -> GroupMigrationStep {
         let is_requested = self.spec.take_over.contains(&self.name);
         let source = self.observed.source(self.group);
 
         match &stage {
-            // The request is older than the group, so it may have been meant for an earlier
-            // cluster. The group keeps following as if there were no request.
+            // The takeover was requested before the group was created, so the request may have been
+            // meant for an earlier cluster. The group keeps replicating as if there were no
+            // request.
             MigrationStage::Created if is_requested => {
                 let message = format!(
                     "the group is newer than its entry in spec.bootstrap.migration.takeOver: to take over from the old master, remove {} there and add it again",
                     self.name
                 );
+                let is_requested = false;
                 GroupMigrationStep {
                     stage,
                     message,
                     is_pending: true,
-                    ..self.follow(source, false)
+                    ..self.follow(source, is_requested)
                 }
             }
             MigrationStage::Created | MigrationStage::Following => {
                 self.follow(source, is_requested)
             }
-            MigrationStage::Closing { since, before } => match source {
+            MigrationStage::Closing {
+                since,
+                before: original_keys,
+            } => match source {
                 Err(why) => GroupMigrationStep::taking_over(stage, why),
-                // The takeover continues while it is requested and the copy is complete.
+                // The takeover continues while it is requested and the group still has the source's
+                // oldest messages.
                 Ok(source)
                     if is_requested
                         && self.observed.keeps_log_start(self.group, source).is_ok() =>
                 {
-                    self.close(source, *since, before)
+                    self.close(source, *since, original_keys)
                 }
-                // Otherwise the takeover is cancelled. That is complete once the source has its
-                // original keys (`before`) back.
-                Ok(source) if source.keys == *before => GroupMigrationStep::taking_over(
+                // Otherwise the takeover is cancelled. The cancellation is complete once the
+                // source's config keys have their original values again. Until then, the next arm
+                // restores those values.
+                Ok(source) if source.keys == *original_keys => GroupMigrationStep::taking_over(
                     MigrationStage::Following,
                     "the takeover is cancelled",
                 ),
                 Ok(source) => {
                     GroupMigrationStep::taking_over(stage.clone(), "the old master is opened again")
-                        .with_source_update(source, before)
+                        .with_source_update(source, original_keys)
                 }
             },
             MigrationStage::TakenOver if !self.observed.runs_master(&self.pod) => {
@@ -382,8 +406,9 @@ impl GroupMigrationPlanner<'_> {
         }
     }
 
-    /// Returns the next step of a group that replicates from its source. The takeover begins if it
-    /// `is_requested`, the first broker has caught up, and the gate allows it.
+    /// Returns the next step of a broker group that replicates from its old master, the `source`.
+    /// The takeover begins once three conditions hold: the user has requested it (`is_requested`),
+    /// the group's first broker has caught up, and the safety gate allows it.
     fn follow(
         &self,
         source: Result<&ObservedSourceBroker, String>,
@@ -395,13 +420,14 @@ impl GroupMigrationPlanner<'_> {
             ..GroupMigrationStep::taking_over(MigrationStage::Following, message)
         };
 
-        // The group is still copying unless it has the oldest messages and has almost caught up.
-        let followed_source = source.and_then(|source| {
+        // The group is in sync only if it has the source's oldest messages and has almost caught up
+        // with the source. Otherwise report that it is still copying.
+        let source_if_in_sync = source.and_then(|source| {
             self.observed.keeps_log_start(self.group, source)?;
             self.observed.follows(&self.pod, source)?;
             Ok(source)
         });
-        let source = match followed_source {
+        let source = match source_if_in_sync {
             Ok(source) => source,
             Err(why) => return keep_following(MigrationStep::Copying, why),
         };
@@ -417,8 +443,9 @@ impl GroupMigrationPlanner<'_> {
             return keep_following(MigrationStep::InSync, why);
         }
 
-        // Record the original keys now. The source is first changed by the next plan, so that they
-        // are saved by then.
+        // The takeover will change some config keys of the source. Record their original values in
+        // the stage, so that a cancelled takeover can restore them. Only the next reconcile changes
+        // the source, so the stage is saved by then.
         let stage = MigrationStage::Closing {
             since: self.observed.now.as_second(),
             before: source.keys.clone(),
@@ -426,66 +453,72 @@ impl GroupMigrationPlanner<'_> {
         GroupMigrationStep::taking_over(stage, "the takeover begins")
     }
 
-    /// Returns the next step of a takeover that has begun: drain the source, close it, retire it,
-    /// and then let the first broker take over. The current keys of the source tell which step is
-    /// next.
+    /// Returns the next step of a takeover that has begun. The old master (`source`) goes through
+    /// three steps, and its current config keys tell which step is next:
+    /// 1. It is drained: it becomes read-only, so that producers move to other groups.
+    /// 2. It is closed: its store rejects messages.
+    /// 3. It is retired: it gives up the master's broker id.
     ///
-    /// `since` is the start of the drain period, in seconds since 1970. `before` holds the original
-    /// values of the source's keys.
+    /// Then the group's first broker takes over.
+    ///
+    /// `drain_started_at` is in seconds since 1970. `original_keys` holds the values that the
+    /// source's config keys had before the takeover.
     fn close(
         &self,
         source: &ObservedSourceBroker,
-        since: i64,
-        before: &BTreeMap<String, String>,
+        drain_started_at: i64,
+        original_keys: &BTreeMap<String, String>,
     ) -> GroupMigrationStep {
         let now = self.observed.now.as_second();
-        let closing = |since, message: &str| {
+        let keep_closing = |drain_started_at, message: &str| {
             let stage = MigrationStage::Closing {
-                since,
-                before: before.clone(),
+                since: drain_started_at,
+                before: original_keys.clone(),
             };
             GroupMigrationStep::taking_over(stage, message)
         };
 
-        // First take the source out of the producers' routes. The drain period starts with that.
+        // Drain: take the source out of the producers' routes. The drain period starts now.
         if !source.has(PERMISSION, PERM_READ_ONLY) {
-            return closing(
+            return keep_closing(
                 now,
                 "the old master is being removed from the producers' routes",
             )
             .with_source_update(source, DRAIN_KEYS);
         }
 
-        // After the drain period, make its store reject messages.
+        // Close: after the drain period, make the source's store reject messages.
         if !source.is_closed() {
-            if now - since < self.drain_seconds() {
-                return closing(since, "producers move to other groups");
+            if now - drain_started_at < self.drain_seconds() {
+                return keep_closing(drain_started_at, "producers move to other groups");
             }
             return match self.check(GatedStep::CloseSource(self.group)) {
-                // The drain keys are set again, because the first step is skipped if a user has
+                // Set `DRAIN_KEYS` here too, because the drain step is skipped if the user had
                 // already made the source read-only.
-                Ok(()) => closing(since, "the old master stops taking messages")
+                Ok(()) => keep_closing(drain_started_at, "the old master stops taking messages")
                     .with_source_update(source, DRAIN_KEYS.into_iter().chain([(ROLE, SLAVE)])),
-                Err(why) => closing(since, &why),
+                Err(why) => keep_closing(drain_started_at, &why),
             };
         }
 
-        // Finally retire the source, once the first broker has all its messages and metadata. When
-        // the source has retired, the first broker takes over.
+        // Retire: the safety gate allows this step once the first broker has all messages and
+        // metadata of the source. When the source has retired, the first broker takes over.
         match self.check(GatedStep::TakeOver(self.group)) {
-            Err(why) => closing(since, &why),
+            Err(why) => keep_closing(drain_started_at, &why),
             Ok(()) if source.is_retired() => GroupMigrationStep::taking_over(
                 MigrationStage::TakenOver,
                 format!("{} becomes the master", self.pod),
             ),
-            // Setting the permission makes the source register at once, with its new id.
-            Ok(()) => closing(since, "the old master becomes a slave").with_source_update(
-                source,
-                [
-                    (ID, RETIRED_ID.to_string()),
-                    (PERMISSION, PERM_READ_ONLY.to_owned()),
-                ],
-            ),
+            // The permission is set again only because that makes the source register with the name
+            // servers at once, under its new broker id.
+            Ok(()) => keep_closing(drain_started_at, "the old master becomes a slave")
+                .with_source_update(
+                    source,
+                    [
+                        (ID, RETIRED_ID.to_string()),
+                        (PERMISSION, PERM_READ_ONLY.to_owned()),
+                    ],
+                ),
         }
     }
 
@@ -583,9 +616,11 @@ impl ObservedCluster {
         }
     }
 
-    /// Checks that the brokers of a group have the oldest messages of the source, and room to keep
-    /// them. Slaves are checked too unless the user ignores them, because they may become the
-    /// master later. The error includes the remedy.
+    /// Checks that the brokers of a group have the oldest messages of their old master (`source`),
+    /// and enough disk space to keep those messages. The error tells the user what to do.
+    ///
+    /// The first broker (ordinal 0) is always checked. The other brokers are checked because they
+    /// may become the master later, unless the user has marked them as ignored.
     pub(super) fn keeps_log_start(
         &self,
         group: i32,
@@ -600,8 +635,9 @@ impl ObservedCluster {
             }
 
             match &pod.server {
-                // The copy begins later than the log of the source. Either the copy has deleted its
-                // oldest files, or the source has lost its log and has begun a new one.
+                // This broker's copy of the log begins later than the source's log. Either the
+                // broker has deleted its oldest files, or the source has lost its log and has begun
+                // a new one.
                 Some(server) if server.log_start > source.start => {
                     if has_lost_log(source, server) {
                         return Err(format!(

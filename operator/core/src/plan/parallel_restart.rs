@@ -42,11 +42,13 @@ pub(super) struct RestartCanaryStatus {
     pub(super) slave: bool,
 }
 
-/// Chooses the brokers that restart now: always the first candidate, and any others that may
-/// restart together with it. Each group has at most one candidate.
+/// Chooses the brokers that restart now. `candidates` has at most one broker of each group.
 ///
-/// A further candidate joins if the limit for its role allows it, if no chosen broker shares its
-/// PodDisruptionBudget, and if every shared topic keeps a writable queue.
+/// The first candidate is always chosen. A further candidate is chosen if all of these hold:
+///
+/// - The limit on restarts for its role (master or slave) is not reached.
+/// - No chosen broker has the same PodDisruptionBudget.
+/// - Every topic that several groups share keeps a writable queue.
 pub(super) fn choose(
     cluster: &ValidatedClusterSpec,
     gate: &SafetyGate<'_>,
@@ -62,8 +64,8 @@ pub(super) fn choose(
     let mut interrupted_groups = Vec::new();
     let mut used_budgets = BTreeSet::new();
     for candidate in candidates {
-        // Masters and slaves are limited separately. Until a canary in the same role runs with the
-        // new settings, only one broker in that role restarts.
+        // Masters and slaves are limited separately. A canary is a healthy broker that already runs
+        // with the new settings. Until a role has a canary, only one broker in that role restarts.
         let (count, limit, has_canary) = if candidate.is_master {
             (&mut master_count, max_masters, canaries.master)
         } else {

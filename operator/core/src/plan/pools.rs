@@ -55,81 +55,91 @@ impl ObservedClaim {
     }
 }
 
-/// Stores in `cluster` all groups that exist, the pool that each has for now, and the volumes to
-/// replace.
+/// Stores in `cluster` all broker groups that exist, the pool that each group uses for now, and the
+/// volumes to replace.
 ///
-/// A group gets the pool of the spec, unless that would move it to another storage class and the
-/// move cannot begin yet. The returned plan gives the first reason why a move waits or is refused.
+/// A group normally gets the pool that the spec assigns to it. If that pool has another storage
+/// class, the group has to *move*: its volumes are replaced. Until the move can begin, the group
+/// keeps its recorded pool.
+///
+/// The returned plan gives the first reason why a move waits or is refused.
 pub(super) fn recall(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> PoolChangePlan {
     let mut plan = PoolChangePlan::default();
 
-    // Only one group moves at a time, because a pod of a moving group that restarts before its turn
-    // may not reach its volume.
+    // Only one group moves at a time. If a pod of a moving group restarts before its volume is
+    // replaced, it may be unable to reach its old volume.
     let mut group_in_motion = moving_group(cluster, observed);
     for group in scaling::existing_groups(cluster, observed) {
-        let old_pool = recorded_pool(cluster, observed, group);
+        let previous_pool = recorded_pool(cluster, observed, group);
         if !cluster.broker.desired_groups.contains(&group) {
-            keep_leaving_group(cluster, group, old_pool.as_deref());
+            keep_leaving_group(cluster, group, previous_pool.as_deref());
             continue;
         }
 
         let mut pool = cluster.broker.pool(group);
-        let class = pool.storage_class_name.clone();
-        let volumes = GroupVolumes::observe(cluster, observed, group, class.as_deref());
-        let name = cluster.broker.name(group);
+        let wanted_class = pool.storage_class_name.clone();
+        let volumes = GroupVolumes::observe(cluster, observed, group, wanted_class.as_deref());
+        let group_name = cluster.broker.name(group);
 
-        // A move has begun if the record already has the new class, or if the group has volumes of
-        // both classes, for example after a revert. Such a move can only continue. A group whose
-        // class does not change is treated in the same way.
-        let is_class_recorded = old_pool
+        // The group is committed to the wanted class in two cases:
+        // - Its recorded pool has that class, because the move has begun or no move is needed.
+        // - It has volumes of both classes, for example after the spec was reverted during a move.
+        //
+        // A committed group cannot go back to its recorded pool.
+        let is_class_recorded = previous_pool
             .as_ref()
-            .is_none_or(|old_pool| old_pool.storage_class_name == class);
-        let has_begun = is_class_recorded || volumes.is_mixed();
+            .is_none_or(|previous_pool| previous_pool.storage_class_name == wanted_class);
+        let is_committed_to_class = is_class_recorded || volumes.is_mixed();
 
         // New volumes must be as large as those they replace: a replica on a smaller volume would
-        // delete unread messages, and still count as in sync. So `min_size` is set if the spec asks
-        // for less.
+        // delete unread messages, and still count as in sync. `min_size` is the size of the largest
+        // replaced volume, but only if the spec asks for less.
         let desired_size = cluster.broker.storage_of(group).size;
         let min_size = volumes
             .largest_replaced_size()
             .filter(|size| size_bytes(size) > size_bytes(&desired_size));
 
-        // A move is refused if the volumes would shrink, if it would have to delete somebody else's
-        // claim, or if the master cannot hand over.
+        // A move is refused in three cases: the volumes would shrink, a claim that the operator has
+        // not created would be deleted, or the master cannot hand over its role.
         let refusal = if let Some(min_size) = min_size {
             Arc::make_mut(&mut pool).size = Some(min_size.clone());
-            Some(size_refusal(&name, min_size))
-        } else if !has_begun && let Some(pod) = volumes.foreign_claim(class.as_deref()) {
-            Some(foreign_claim_refusal(&name, pod))
+            Some(size_refusal(&group_name, min_size))
+        } else if !is_committed_to_class
+            && let Some(pod) = volumes.foreign_claim(wanted_class.as_deref())
+        {
+            Some(foreign_claim_refusal(&group_name, pod))
         } else if volumes.has_to_move() {
             obstacle(cluster)
-                .map(|remedy| class_refusal(&name, "its master cannot hand over", remedy))
+                .map(|remedy| class_refusal(&group_name, "its master cannot hand over", remedy))
         } else {
             None
         };
 
         // The group keeps its recorded pool until its move can begin.
-        let is_its_turn = group_in_motion.is_none_or(|other| other == group);
+        let is_this_groups_turn = group_in_motion.is_none_or(|moving| moving == group);
         let may_begin = refusal.is_none()
-            && (!volumes.has_to_move() || (is_its_turn && elects_now(cluster, observed, group)));
-        if !has_begun
+            && (!volumes.has_to_move()
+                || (is_this_groups_turn && elects_now(cluster, observed, group)));
+        if !is_committed_to_class
             && !may_begin
-            && let Some(old_pool) = old_pool
+            && let Some(previous_pool) = previous_pool
         {
             if refusal.is_none() && !cluster.hibernated {
                 plan.waiting.get_or_insert(format!(
-                    "{name} changes its storage class when it has an elected master, and no other group is moving"
+                    "{group_name} changes its storage class when it has an elected master, and no other group is moving"
                 ));
             }
-            pool = Arc::new(old_pool.into_owned());
+            pool = Arc::new(previous_pool.into_owned());
         }
 
-        // A group that has volumes to replace is moving, so the groups after it have to wait.
+        // Mark the volumes to replace. If any of them holds messages, this group is moving, and the
+        // groups after it have to wait.
         cluster.broker.groups.insert(group, pool);
-        if mark_volumes(cluster, observed, group) {
+        let has_messages_to_move = mark_volumes(cluster, observed, group);
+        if has_messages_to_move {
             group_in_motion.get_or_insert(group);
         }
         plan.refusal = plan.refusal.or(refusal);
@@ -362,8 +372,11 @@ pub(super) fn replaces_volume(cluster: &ValidatedClusterSpec, pod: &ObservedPod)
         && pod.restart != Some(PodRestartUrgency::Now)
 }
 
-/// Returns the step that takes the place of `restarts` if one of them replaces a volume, and the
-/// gate allows that. That step is a rebuild, or a handover if the pod is still the master.
+/// Looks for a restart in `restarts` whose pod needs a new volume, and for which the safety gate
+/// allows the replacement. Returns the step to take instead of the restarts.
+///
+/// That step is a rebuild of the pod. If the pod is still the master, the step is a handover of its
+/// role.
 pub(super) fn replacement(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -373,31 +386,34 @@ pub(super) fn replacement(
         let pod = observed
             .pod(&restart.pod)
             .filter(|pod| replaces_volume(cluster, pod))?;
-        let desired = desired_pods(cluster)
+        let desired_pod = desired_pods(cluster)
             .into_iter()
             .find(|candidate| candidate.pod == pod.name)?;
         let gate = SafetyGate::new(cluster, observed);
-        gate.check(GatedStep::ReplaceVolume(&desired, pod)).ok()?;
+        gate.check(GatedStep::ReplaceVolume(&desired_pod, pod))
+            .ok()?;
 
-        let group = ObservedBrokerGroup::observe(cluster, observed, desired.group);
+        let group = ObservedBrokerGroup::observe(cluster, observed, desired_pod.group);
         if group.master.as_ref() != Some(&pod.name) {
             return Some(DisruptivePlanStep::Rebuild(restart.clone()));
         }
 
-        // The master hands over first, and gets its new volume as a slave. With failover, the
-        // controller promotes the successor. In a dledger group, the leader transfers its
-        // leadership.
+        // The master hands over its role first, and gets its new volume later, as a slave.
         let why = format!("{} gets a volume of another storage class", pod.name);
-        let step = match &group.raft {
-            None => failover::switchover(cluster, observed, &group, &why)?,
-            Some(_) => PlannedMembershipStep {
+        let is_dledger_group = group.raft.is_some();
+        let step = if is_dledger_group {
+            let successor = failover::successor(cluster, observed, &group)?;
+            PlannedMembershipStep {
                 change: PlannedMembershipChange::Transfer {
-                    to: names::member_id(failover::successor(cluster, observed, &group)?.ordinal),
+                    to: names::member_id(successor.ordinal),
                 },
                 group: group.name,
                 leader: pod.name.clone(),
                 why,
-            },
+            }
+        } else {
+            // With failover, the controller promotes the successor.
+            failover::switchover(cluster, observed, &group, &why)?
         };
         Some(DisruptivePlanStep::ChangeMembers(step))
     })

@@ -28,15 +28,16 @@ pub(super) struct ReplicaRebuildPlan {
     pub(super) refusals: Vec<RejectedSpecChange>,
 }
 
-/// Decides about all rebuild requests: picks the first pod that may lose its volume now, and
-/// returns a refusal for each request that is blocked.
+/// Decides about all pods for which a user has requested a *rebuild*, which replaces the pod's
+/// volume with an empty one. Picks the first pod that can be rebuilt now, and returns a refusal for
+/// each request that is blocked.
 ///
-/// `ongoing_change` describes a change of the cluster that is in progress, and for which rebuilds
-/// have to wait.
+/// `ongoing_change` describes a change of the cluster that is in progress, if there is one.
+/// Rebuilds wait for that change.
 pub(super) fn decide(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
-    roll: &RollingRestartPlan,
+    rolling_restart: &RollingRestartPlan,
     ongoing_change: Option<&str>,
 ) -> ReplicaRebuildPlan {
     let mut rebuilds = ReplicaRebuildPlan::default();
@@ -50,7 +51,7 @@ pub(super) fn decide(
         return rebuilds;
     }
 
-    let gate = SafetyGate::new(cluster, observed);
+    let safety_gate = SafetyGate::new(cluster, observed);
     for desired in desired_pods(cluster) {
         let name = &desired.pod;
         if !requested_pods.contains(name.as_str()) {
@@ -60,13 +61,14 @@ pub(super) fn decide(
             continue;
         };
 
-        let obstacle = match gate.check(GatedStep::DeleteVolume(&desired, pod)) {
+        let obstacle = match safety_gate.check(GatedStep::DeleteVolume(&desired, pod)) {
             Err(blocker) => Some(blocker.why),
-            // Other changes may be waiting for a stranded pod, so it must not wait for them.
+            // A stranded pod cannot be scheduled, because its volume is out of reach. Other changes
+            // may be waiting for that pod, so its rebuild must not wait for those changes.
             Ok(()) if pod.is_stranded() => None,
             Ok(()) => ongoing_change
                 .map(str::to_owned)
-                .or_else(|| rolling_restart_blocker(roll, name)),
+                .or_else(|| rolling_restart_blocker(rolling_restart, name)),
         };
         if let Some(why) = obstacle {
             rebuilds.refusals.push(RejectedSpecChange {
@@ -78,8 +80,9 @@ pub(super) fn decide(
             continue;
         }
 
-        // Only one pod is rebuilt at a time. It has to wait while Kubernetes is still processing a
-        // change of its StatefulSet, because there is no target revision then.
+        // Only one pod is rebuilt at a time. The rebuild needs the target revision of the pod's
+        // StatefulSet, which is unknown while Kubernetes is still processing a change of the
+        // StatefulSet.
         let set = observed.stateful_set(&desired.stateful_set);
         if rebuilds.next.is_none()
             && let Some(revision) = target_revision(set)
@@ -97,8 +100,11 @@ pub(super) fn decide(
     rebuilds
 }
 
-/// Returns a status message with one command that rebuilds all stranded pods, and with the messages
-/// that this would lose. Returns `None` if no pod is stranded.
+/// Returns a status message about the *stranded* pods, which cannot be scheduled because their
+/// volumes are on an unavailable node. Returns `None` if no pod is stranded.
+///
+/// The text gives a command that rebuilds these pods with empty volumes, and says which RocketMQ
+/// messages the rebuild would lose.
 pub(crate) fn stranded_remedy(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -118,13 +124,14 @@ pub(crate) fn stranded_remedy(
         .iter()
         .filter_map(|desired| gate.loss_with_volume(desired))
         .collect();
-    let (annotation_value, cost) = if losses.is_empty() {
+    let (annotation_value, loss_text) = if losses.is_empty() {
         ("true", "no message is lost".to_owned())
     } else {
         (REBUILD_ACCEPT_LOSS, Vec::from_iter(losses).join(", and "))
     };
 
-    // If a pool restricts where a stranded broker may run, changing the pool is a remedy too.
+    // If the placement settings of its pool restrict where a stranded broker may run, changing
+    // these settings is a remedy too.
     let is_placed_by_pool = |desired: &DesiredPod| {
         desired.component == ClusterComponent::Broker
             && cluster.broker.pool(desired.group).pod_settings.placement
@@ -138,7 +145,7 @@ pub(crate) fn stranded_remedy(
 
     let pods = Vec::from_iter(stranded.into_iter().map(|desired| desired.pod)).join(" ");
     Some(format!(
-        "volumes are on a node or in a zone that takes no pod now: {remedy}. If it is gone for good, `kubectl annotate pod {pods} {ANNOTATION_REBUILD}={annotation_value} --overwrite` gives these pods empty volumes elsewhere, and {cost}"
+        "volumes are on a node or in a zone that takes no pod now: {remedy}. If it is gone for good, `kubectl annotate pod {pods} {ANNOTATION_REBUILD}={annotation_value} --overwrite` gives these pods empty volumes elsewhere, and {loss_text}"
     ))
 }
 

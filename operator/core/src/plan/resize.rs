@@ -36,8 +36,11 @@ impl BrokerGroupResizePlan {
     }
 }
 
-/// Decides how many brokers every group has for now, and stores that in `cluster`. Its map
-/// `broker.staged` holds the size of each group that has not reached the desired size.
+/// Decides how many brokers each group should have at this step of a resize. Returns the membership
+/// change to make, and the reasons for waiting.
+///
+/// The sizes are stored in `cluster.broker.staged`. That map has an entry only for the groups that
+/// have not reached the desired size.
 pub(super) fn plan_resize(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -46,18 +49,18 @@ pub(super) fn plan_resize(
     let desired_size = cluster.broker.replicas_per_group;
 
     for group in cluster.broker.group_numbers() {
-        let set = names::broker_group(&cluster.name, group);
+        let stateful_set = names::broker_group(&cluster.name, group);
 
-        // A new group gets the desired size at once.
-        let Some(current_size) = observed.size_before_resize(&set, desired_size) else {
+        // A new group has no current size. It gets no entry, so it has the desired size at once.
+        let Some(current_size) = observed.size_before_resize(&stateful_set, desired_size) else {
             continue;
         };
 
-        // A group does not shrink while the gate forbids stopping its pods, which it does while one
-        // of their claims is being deleted.
+        // Shrinking stops pods. The safety gate forbids that while a volume claim of the group is
+        // being deleted.
         if current_size > desired_size
             && let Err(blocker) =
-                SafetyGate::new(cluster, observed).check(GatedStep::StopPods(&set))
+                SafetyGate::new(cluster, observed).check(GatedStep::StopPods(&stateful_set))
         {
             cluster.broker.staged.insert(group, current_size);
             let name = cluster.broker.name(group);
@@ -65,20 +68,21 @@ pub(super) fn plan_resize(
             continue;
         }
 
-        // Stage the current size first, so that the decision looks at all pods that exist now.
+        // Store the current size before calling `next_size`, so that `next_size` sees all pods that
+        // exist now.
         cluster.broker.staged.insert(group, current_size);
-        let size = next_size(cluster, observed, group, current_size, &mut plan);
-        if size == desired_size {
+        let new_size = next_size(cluster, observed, group, current_size, &mut plan);
+        if new_size == desired_size {
             cluster.broker.staged.remove(&group);
         } else {
-            cluster.broker.staged.insert(group, size);
+            cluster.broker.staged.insert(group, new_size);
         }
     }
     plan
 }
 
-/// Takes one step towards the desired size of a group. Returns the number of pods that should exist
-/// now.
+/// Takes one step towards the desired size of the broker group number `group`. Returns the number
+/// of pods that should exist now. Membership changes and reasons for waiting are added to `plan`.
 fn next_size(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -90,18 +94,20 @@ fn next_size(
     let is_dledger = cluster.mode == ClusterMode::DLedger;
     let has_failover = cluster.failover.stage(group) != FailoverStage::Off;
 
-    // While failover is being turned off, the first broker must become the master before anything
-    // else changes.
-    if has_failover && !cluster.failover.is_wanted() {
+    // While failover is being turned off, the group's first broker must become the master. The size
+    // does not change until then.
+    let is_turning_failover_off = has_failover && !cluster.failover.is_wanted();
+    if is_turning_failover_off {
         return current_size;
     }
 
     // With fixed roles, all new slaves are added at once.
-    if !is_dledger && !has_failover && desired_size >= current_size {
+    let has_fixed_roles = !is_dledger && !has_failover;
+    if has_fixed_roles && desired_size >= current_size {
         return desired_size;
     }
 
-    // The previous removal must finish before the next step, so wait until its pod is gone.
+    // An earlier step may have scaled the group down. Wait until the removed pod is gone.
     if let Some(pod) = surplus_pod(cluster, observed, group, current_size) {
         if current_size != desired_size {
             plan.wait(format!("{pod} is being removed"));
@@ -206,10 +212,12 @@ impl BrokerGroupResizer<'_> {
     /// Takes one step towards the desired members of a dledger group. Returns the number of pods
     /// that should exist now.
     ///
-    /// Changes of the membership come first, and are stored in `plan`. The number of pods changes
-    /// only when no such change is left.
+    /// The next change of the Raft membership is stored in `plan`. The number of pods changes only
+    /// when the membership needs no further change.
     fn resize_dledger_group(&self, plan: &mut BrokerGroupResizePlan) -> i32 {
         let size = self.current_size;
+
+        // The group's Raft state is unknown while the group has no leader.
         let Some(raft) = &self.group.raft else {
             if size != self.desired_size {
                 let name = &self.group.name;
@@ -220,14 +228,16 @@ impl BrokerGroupResizer<'_> {
             return size;
         };
 
-        // A plan has only one membership step, and another group may have taken it.
+        // A plan holds only one membership change for the whole cluster. If a change is already
+        // planned for another group, this group waits.
         if plan.step.is_some() {
             return size;
         }
 
-        // Take the first step that applies: add or wait for a member, move the leadership away from
-        // a fenced member, or remove a member.
-        if !self.admit_members(raft, plan) {
+        // Plan the first change that applies: add a member (or wait for one), move the leadership
+        // away from a fenced leader, or remove a member.
+        let are_members_ready = self.admit_members(raft, plan);
+        if !are_members_ready {
             return size;
         }
         if let Some((change, why)) = self.transfer_from_fenced_leader(raft) {
@@ -247,16 +257,18 @@ impl BrokerGroupResizer<'_> {
         }
     }
 
-    /// Checks the members that stay. Plans to add the first running pod that is not a member yet,
-    /// or notes in `plan` that the resize waits for a member to catch up or to vote.
+    /// Checks that every pod that stays in the group is a Raft member and is ready for the resize.
+    /// Returns true if so.
     ///
-    /// Returns true if neither is necessary, so that the resize may continue.
+    /// Otherwise returns false, and records in `plan` what the first other pod needs: either to be
+    /// added as a member, or time to catch up or to become a voter.
     fn admit_members(&self, raft: &ObservedRaftGroup, plan: &mut BrokerGroupResizePlan) -> bool {
         let name = &self.group.name;
         let is_growing = self.current_size < self.desired_size;
         let is_shrinking = self.current_size > self.desired_size;
 
-        // The pod that is removed next is left out, so that it is not added to the group again.
+        // When the group shrinks, its last pod is removed next. Skip that pod, so that it is not
+        // added as a member again.
         let staying_count = if is_shrinking {
             self.current_size - 1
         } else {
@@ -279,9 +291,9 @@ impl BrokerGroupResizer<'_> {
                 return false;
             }
 
-            // A new member is started only when all others are in sync. The leader reports no lag
-            // for a broker that is not a member yet.
+            // The group grows only when all existing brokers are in sync.
             if is_growing && broker.in_sync != Some(true) {
+                // The leader reports a lag only for brokers that are members.
                 let condition = broker.lag_bytes.map_or("is a member", |_| "has caught up");
                 plan.wait(format!(
                     "{name} grows further when {} {condition}",
@@ -290,8 +302,8 @@ impl BrokerGroupResizer<'_> {
                 return false;
             }
 
-            // The size changes only when all remaining members vote, because it affects the
-            // majority.
+            // A change of the size affects the majority, so it waits until all staying members are
+            // voters.
             if (is_growing || is_shrinking) && broker.voter != Some(true) {
                 plan.wait(format!("{name} changes further when {} votes", broker.pod));
                 return false;

@@ -80,11 +80,11 @@ impl ObservedClaim {
             && !self.owners().any(|owner| is_cluster(owner, cluster))
     }
 
-    /// Returns the owners that make the claim follow the retention policy of the desired
-    /// StatefulSet `set`.
+    /// Returns the owner references that this volume claim needs in order to follow the retention
+    /// policy of the desired StatefulSet `set`.
     ///
-    /// `is_scaled_in` says that the claim is being removed by a scale-in, so the cluster must not
-    /// keep it alive as a second owner.
+    /// `is_scaled_in` says that a scale-in is removing the claim. The RocketCluster then must not
+    /// own the claim, because it would keep the claim alive.
     fn desired_owners(
         &self,
         cluster: &ValidatedClusterSpec,
@@ -96,7 +96,8 @@ impl ObservedClaim {
         let is_live_set =
             |owner: &OwnerReference| live_set.is_some_and(|live| is_stateful_set(owner, live));
 
-        // The live StatefulSet stays an owner only if its policy deletes the claims.
+        // Start from the current owners, without the RocketCluster. The live StatefulSet stays an
+        // owner only if the desired policy deletes the claims with the StatefulSet.
         let mut owners: Vec<OwnerReference> = self
             .owners()
             .filter(|owner| !is_cluster(owner, cluster))
@@ -104,17 +105,17 @@ impl ObservedClaim {
             .cloned()
             .collect();
 
-        // If the claim is to be deleted, the cluster becomes its second owner, so that the claim
-        // survives when only the StatefulSet is deleted. A claim that is about to be deleted with a
-        // former StatefulSet or cluster is not adopted.
+        // If the policy deletes the claims, add the RocketCluster as a second owner. The claim then
+        // survives if somebody deletes only the StatefulSet. But do not adopt a claim that is about
+        // to be deleted with a former StatefulSet or RocketCluster.
         let may_adopt = self.owners().any(is_live_set) || !self.follows_owner(cluster);
         if deletes_claims(set)
             && !is_scaled_in
             && may_adopt
             && let Some(cluster_owner) = set.owner_references().first()
-        // The cluster must not be the controller: Kubernetes does not change the owners of a claim
-        // that has another controller.
         {
+            // The RocketCluster must not be marked as the controller, because Kubernetes does not
+            // update the owners of a claim that has a foreign controller.
             owners.push(OwnerReference {
                 controller: None,
                 ..cluster_owner.clone()
@@ -239,16 +240,20 @@ pub(super) fn is_released(
         .all(|(_, claim)| claim.is_released() && !claim.owners().any(overrides_policy))
 }
 
-/// Sets the retention policies of all StatefulSets, and records the volumes of each broker group.
-/// Returns an update for each claim whose owners, release mark or record have to change.
+/// Sets the volume retention policy of each StatefulSet in `objects`, and records the volumes of
+/// each broker group. Returns an update for each volume claim that needs other owners, another
+/// release mark or another `ClaimRecord`. The release mark says that a claim holds no messages that
+/// must be kept.
 ///
-/// The `released` group and the StatefulSets that shrink get `storage.whenScaled`. `last_good`
-/// holds the last good versions of the name servers and of the brokers, which are recorded on the
-/// claims.
+/// `removed_group` is the broker group that is being removed now, if any. The policy
+/// `storage.whenScaled` applies to that group and to the StatefulSets that shrink.
+///
+/// `last_good` holds the last good versions of the name servers and of the brokers. These versions
+/// are recorded on the claims.
 pub(super) fn apply(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
-    released: Option<i32>,
+    removed_group: Option<i32>,
     last_good: &[Option<AppliedVersion>; 2],
     objects: &mut DesiredKubeObjects,
 ) -> Vec<ClaimUpdate> {
@@ -261,8 +266,11 @@ pub(super) fn apply(
             .labels()
             .get(LABEL_GROUP)
             .and_then(|group| group.parse().ok());
-        let storage = group.map_or(&cluster.name_server.storage, |_| &cluster.broker.storage);
-        let is_removed = group.is_some() && group == released;
+        let storage = match group {
+            Some(_) => &cluster.broker.storage,
+            None => &cluster.name_server.storage,
+        };
+        let is_group_removed = group.is_some() && group == removed_group;
         let removes_pods = !cluster.hibernated && shrinks(observed, set);
 
         // `storage.whenScaled` applies only while the operator itself removes the group or a pod.
@@ -270,7 +278,7 @@ pub(super) fn apply(
         let policy = spec
             .persistent_volume_claim_retention_policy
             .get_or_insert_default();
-        if is_removed {
+        if is_group_removed {
             policy.when_deleted = Some(retention(storage.when_scaled));
         }
         if removes_pods {
@@ -283,12 +291,14 @@ pub(super) fn apply(
             record_volumes(cluster, observed, &name, group, record);
         }
 
-        // Work out the release mark and the record for the group's claims. The claims of a new
-        // group count as released, because they hold no messages yet. Only a group that has run and
-        // is not released gets a record, from which a recreated cluster can resume it.
+        // The claims of a removed group are marked as released. So are the claims of a new group,
+        // because they hold no messages yet.
         let close_reason = group.and_then(|group| cluster.broker.closed.get(&group));
-        let is_released = is_removed || close_reason == Some(&BrokerGroupCloseReason::New);
-        let group_record = match group {
+        let is_released = is_group_removed || close_reason == Some(&BrokerGroupCloseReason::New);
+
+        // A recreated cluster resumes a group from the `ClaimRecord` on its claims. Only a group
+        // that has run and is not released needs such a record.
+        let claim_record = match group {
             Some(group) if !is_released && has_run(observed, &name, group) => {
                 desired_claim_record(cluster, &objects.records, &name, group, last_good)
             }
@@ -300,9 +310,10 @@ pub(super) fn apply(
             .get(&name)
             .map_or(0, |record| record.replicas);
         for (pod, claim) in observed.claims_of(&name) {
-            // A volume on which no broker has started has nothing to resume.
-            let record = if observed.has_used_volume(pod) {
-                group_record.as_ref()
+            // A claim gets no record if no broker has started on its volume, because there is
+            // nothing to resume.
+            let desired_record = if observed.has_used_volume(pod) {
+                claim_record.as_ref()
             } else {
                 None
             };
@@ -312,18 +323,23 @@ pub(super) fn apply(
             let is_deleted_with_pod = storage.when_scaled == VolumeRetentionPolicy::Delete
                 && names::ordinal_of(pod) >= Some(replicas)
                 && (observed.pod(pod).is_some() || claim.is_owned_by("Pod"));
-            let owners =
-                claim.desired_owners(cluster, observed, set, is_removed || is_deleted_with_pod);
+            let owners = claim.desired_owners(
+                cluster,
+                observed,
+                set,
+                is_group_removed || is_deleted_with_pod,
+            );
 
             let is_up_to_date = claim.has_exactly_owners(&owners)
                 && claim.is_released() == is_released
-                && ClaimRecord::read(&claim.metadata).as_ref() == record;
+                && ClaimRecord::read(&claim.metadata).as_ref() == desired_record;
             if !is_up_to_date {
                 updates.push(ClaimUpdate {
                     name: format!("{CLAIM}-{pod}"),
                     resource_version: claim.metadata.resource_version.clone(),
                     is_released,
-                    record: record.and_then(|record| serde_json::to_string(record).ok()),
+                    record: desired_record
+                        .and_then(|desired_record| serde_json::to_string(desired_record).ok()),
                     owners,
                 });
             }
@@ -349,8 +365,11 @@ fn record_volumes(
     record.volumes = known_volumes(observed, stateful_set, has_topics);
 }
 
-/// Returns the record that the claims of a broker group should have, so that a recreated cluster
-/// can start on them.
+/// Returns the record to store on the volume claims of a broker group. A recreated cluster reads
+/// this record to resume the group on those volumes. Returns `None` if `records` lacks the
+/// StatefulSet of the name servers or of the group.
+///
+/// `last_good` holds the last good versions of the name servers and of the brokers, in this order.
 fn desired_claim_record(
     cluster: &ValidatedClusterSpec,
     records: &StatefulSetRecords,
@@ -360,7 +379,7 @@ fn desired_claim_record(
 ) -> Option<ClaimRecord> {
     let name_server_record = records.get(&names::name_server(&cluster.name))?;
     let group_record = records.get(stateful_set)?;
-    let [good_name_servers, good_brokers] = last_good.clone();
+    let [last_good_name_server_version, last_good_broker_version] = last_good.clone();
 
     Some(ClaimRecord {
         replicas: group_record.replicas,
@@ -368,11 +387,11 @@ fn desired_claim_record(
         versions: [
             ComponentVersions {
                 applied: name_server_record.applied.version(),
-                last_good: good_name_servers,
+                last_good: last_good_name_server_version,
             },
             ComponentVersions {
                 applied: group_record.applied.version(),
-                last_good: good_brokers,
+                last_good: last_good_broker_version,
             },
         ],
         failover_stage: cluster.failover.stage(group),
@@ -425,13 +444,14 @@ pub(super) fn has_never_started(
             .any(|pod| names::is_pod_of(&pod.name, &name) && pod.is_scheduled())
 }
 
-/// Returns the groups that have lost all their volumes, and have not yet received the topics of the
-/// other groups.
+/// Returns the *emptied* broker groups. Such a group has lost all its volumes, and has not yet
+/// received a copy of the topics from the other groups.
 pub(super) fn emptied_groups(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> BTreeSet<i32> {
-    // During a migration, each group gets its topics from its old master.
+    // During a migration no group needs that copy, because each group gets its topics from the old
+    // master that it replaces.
     if cluster.broker.migration.is_some() {
         return BTreeSet::new();
     }
@@ -440,18 +460,21 @@ pub(super) fn emptied_groups(
         let name = names::broker_group(&cluster.name, *group);
         let claims = || member_claims(observed, &name).map(|(_, claim)| claim);
 
-        // If a claim of a member has a record, the group still has that volume, and the record says
-        // whether the topics have arrived.
-        if let Some(record) = claims().find_map(|claim| ClaimRecord::read(&claim.metadata)) {
-            return record.lacks_metadata;
+        // The operator stores a `ClaimRecord` on the volume claims of a group. If a member's claim
+        // still has its record, the group has not lost that volume, and the record says whether the
+        // group still lacks the topics.
+        if let Some(claim_record) = claims().find_map(|claim| ClaimRecord::read(&claim.metadata)) {
+            return claim_record.lacks_metadata;
         }
 
-        // Otherwise the group is emptied if none of its recorded volumes is left. Volumes are
-        // compared, because a recreated claim has no record but may still be bound to the same
-        // volume.
-        observed.records.get(&name).is_some_and(|record| {
+        // No claim has a record. That does not prove a loss, because a recreated claim may still be
+        // bound to its old volume. So compare the claims' volumes with the volumes that were
+        // recorded for the StatefulSet. The group is emptied if none of the recorded volumes is
+        // left.
+        observed.records.get(&name).is_some_and(|set_record| {
             let mut volumes = claims().filter_map(|claim| claim.volume.as_ref());
-            !record.volumes.is_empty() && !volumes.any(|volume| record.volumes.contains(volume))
+            !set_record.volumes.is_empty()
+                && !volumes.any(|volume| set_record.volumes.contains(volume))
         })
     };
     existing_groups(cluster, observed)

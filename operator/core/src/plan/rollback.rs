@@ -68,7 +68,7 @@ const STORE_FORMAT_KEYS: [&str; 2] = ["mappedfilesize", "timerprecision"];
 const COMPONENTS: [ClusterComponent; 2] = [ClusterComponent::NameServer, ClusterComponent::Broker];
 
 impl RevertibleSettings {
-    /// Extracts the settings of a component from a spec.
+    /// Extracts from a cluster's spec the settings of `component` that a rollback can restore.
     fn of(cluster: &ValidatedClusterSpec, component: ClusterComponent) -> Self {
         if component != ClusterComponent::Broker {
             let server = &cluster.name_server;
@@ -89,7 +89,7 @@ impl RevertibleSettings {
             };
         }
 
-        // Dynamic keys are set in running brokers, so a rollback leaves them alone.
+        // Leave out the dynamic keys. They are changed in running brokers, and are not rolled back.
         let broker = &cluster.broker;
         let mut config = broker.config.clone();
         config.retain(|key, _| !keys::is_dynamic(key));
@@ -106,10 +106,10 @@ impl RevertibleSettings {
         }
     }
 
-    /// Replaces the settings of a component in `cluster` with these settings.
+    /// Rolls a component back: replaces its settings in `cluster` with `self`.
     fn restore(self, cluster: &mut ValidatedClusterSpec, component: ClusterComponent) {
-        // The restored spec needs a fingerprint of its own. Otherwise the rollback would look like
-        // an update of the operator, and would wait for the cluster's turn.
+        // Change the spec's hash too. If the pods changed while the hash stayed the same, the
+        // rollback would look like an operator update, and would have to wait in the upgrade queue.
         let mark_rolled_back = |spec_hash: &mut String| {
             *spec_hash = config_hash(format!("{spec_hash} back").as_bytes())
         };
@@ -127,7 +127,8 @@ impl RevertibleSettings {
         mark_rolled_back(&mut cluster.pod_spec_hashes.broker);
         let broker = &mut cluster.broker;
 
-        // Groups that are new since these settings were recorded keep their pod settings.
+        // Restore each broker group's pod settings. If `self` knows neither the group nor its pool,
+        // the group keeps the settings from the spec.
         for (group, pool) in &mut broker.groups {
             if let Some(settings) = self.pool_settings(*group, &pool.name) {
                 Arc::make_mut(pool).pod_settings.clone_from(settings);
@@ -139,7 +140,8 @@ impl RevertibleSettings {
             broker.tools_image = image;
         }
 
-        // These settings have no dynamic keys, so those stay as the spec has them.
+        // Dynamic keys can be changed in a running broker, and are not rolled back. Keep them from
+        // the spec, and take all other keys from `self`.
         broker.config.retain(|key, _| keys::is_dynamic(key));
         broker.config.extend(self.config);
         broker.shutdown_drain_ms = self.shutdown_drain_ms.unwrap_or(broker.shutdown_drain_ms);
@@ -212,51 +214,57 @@ impl RevertibleSettings {
         }
     }
 
-    /// Returns the name of a setting that has changed from `self` to `new` and must not be rolled
-    /// back, if there is one. The name is meant for status messages.
+    /// Checks whether the change from `self` to `new` must not be rolled back. If so, returns what
+    /// the change concerns, such as "security", for use in status messages.
     ///
-    /// `has_run_other_image` says whether a server has run with another image than that of `self`.
+    /// `has_run_other_image` says whether a server has already run with an image other than
+    /// `self.image`.
     fn irreversible_change<'a>(&self, new: &'a Self, has_run_other_image: bool) -> Option<&'a str> {
         // First compare the fingerprints of the settings that are never rolled back.
-        let mut parts = new.irreversible.iter();
-        if let Some((name, _)) =
-            parts.find(|(name, hash)| self.irreversible.get(*name) != Some(hash))
-        {
-            return Some(name);
+        let changed_category = new
+            .irreversible
+            .iter()
+            .find(|(category, hash)| self.irreversible.get(*category) != Some(hash));
+        if let Some((category, _)) = changed_category {
+            return Some(category);
         }
 
-        // A group that has moved to another storage class cannot return, because its former nodes
-        // may not reach volumes of the new class.
-        let has_moved = |old: &RevertiblePool| {
-            new.pools.iter().any(|new| {
-                old.storage_class_name != new.storage_class_name
-                    && !old.groups.is_disjoint(&new.groups)
+        // A broker group cannot return to its old pool if its new pool has another storage class.
+        // The nodes of the old pool may be unable to attach volumes of the new class.
+        let has_group_with_new_class = |old_pool: &RevertiblePool| {
+            new.pools.iter().any(|new_pool| {
+                let shares_group = !old_pool.groups.is_disjoint(&new_pool.groups);
+                shares_group && old_pool.storage_class_name != new_pool.storage_class_name
             })
         };
-        if self.pools.iter().any(has_moved) {
+        if self.pools.iter().any(has_group_with_new_class) {
             return Some("the storage class");
         }
 
-        // A volume or variable that the pods no longer get may be a credential that was revoked,
-        // and a rollback must not bring it back. Empty directories and literal values are exempt.
-        let mut volumes = self
+        // A volume or environment variable that was removed may have held a revoked credential,
+        // which a rollback must not bring back. `emptyDir` volumes and variables with literal
+        // values are exempt.
+        let mut old_volumes = self
             .pod
             .volumes
             .iter()
             .filter(|volume| volume.empty_dir.is_none());
-        let mut variables = self.pod.env.iter().filter(|env| env.value_from.is_some());
-        if volumes.any(|volume| !new.pod.volumes.contains(volume))
-            || variables.any(|env| !new.pod.env.contains(env))
+        let mut old_variables = self.pod.env.iter().filter(|env| env.value_from.is_some());
+        if old_volumes.any(|volume| !new.pod.volumes.contains(volume))
+            || old_variables.any(|env| !new.pod.env.contains(env))
         {
             return Some("security");
         }
 
-        // A server that has run with the new image may have written what the old image cannot read.
+        // A server that has run with the new image may have written data that the old image cannot
+        // read.
         (has_run_other_image && self.image != new.image).then_some("store format")
     }
 }
 
-/// Returns the fingerprints of the settings that are never rolled back, by their name in messages.
+/// Returns a fingerprint for each category of settings that is never rolled back. The map's keys
+/// are the names that status messages use for these categories.
+///
 /// `config` and `pod` are the settings of `component`.
 fn irreversible_fingerprints(
     cluster: &ValidatedClusterSpec,
@@ -264,19 +272,24 @@ fn irreversible_fingerprints(
     config: &BTreeMap<String, String>,
     pod: &PodOverrides,
 ) -> BTreeMap<String, String> {
-    let keys_containing = |parts: &[&str]| {
-        let is_match = |key: &str| parts.iter().any(|part| key.to_lowercase().contains(part));
+    let config_with_keys_containing = |substrings: &[&str]| {
+        let is_match = |key: &str| {
+            substrings
+                .iter()
+                .any(|substring| key.to_lowercase().contains(substring))
+        };
         BTreeMap::from_iter(config.iter().filter(|(key, _)| is_match(key)))
     };
 
-    // A variable such as `JAVA_OPT` may have options for TLS or permissions.
+    // Environment variables count as security settings too if their values mention a security key.
+    // For example, `JAVA_OPT` may contain options for TLS or permissions.
     let security_variables = Vec::from_iter(pod.env.iter().filter(|env| {
         let value = env.value.as_deref().unwrap_or_default().to_lowercase();
         SECURITY_KEYS.iter().any(|part| value.contains(part))
     }));
     let security = json!({
         "settings": cluster.security.fingerprint_fields(),
-        "config": keys_containing(&SECURITY_KEYS),
+        "config": config_with_keys_containing(&SECURITY_KEYS),
         "env": security_variables,
         "serviceAccountName": pod.service_account_name,
     });
@@ -287,7 +300,7 @@ fn irreversible_fingerprints(
         "hasFailover": cluster.failover.is_wanted(),
         "migration": cluster.broker.migration.as_ref().map(|migration| &migration.spec),
     });
-    let store_format = json!({"config": keys_containing(&STORE_FORMAT_KEYS)});
+    let store_format = json!({"config": config_with_keys_containing(&STORE_FORMAT_KEYS)});
 
     BTreeMap::from([
         ("security".to_owned(), fingerprint(&security)),
@@ -359,15 +372,22 @@ pub(super) struct RolloutGuard {
 }
 
 impl RolloutGuard {
-    /// Loads the rollout record, and ends the rollbacks that no longer apply. Then gives `cluster`
-    /// the last good settings of each component that is still rolled back.
+    /// Creates the guard from the stored rollout record, and ends the rollbacks that no longer
+    /// apply. For each component that is still rolled back, the last good settings then replace the
+    /// settings in `cluster`.
     pub(super) fn recall(cluster: &mut ValidatedClusterSpec, observed: &ObservedCluster) -> Self {
+        // The rollout record is stored with the name servers' StatefulSet. A recreated cluster has
+        // only the part of the record that its retained volume claims have kept.
         let record = match observed.records.get(&names::name_server(&cluster.name)) {
             Some(name_servers) => name_servers.rollout.clone(),
             None => kept_rollout(observed),
         };
+
+        // A rollback applies only to the images and the spec (its "scope") that have failed, so
+        // compute the current fingerprints of both.
         let desired = COMPONENTS.map(|component| RevertibleSettings::of(cluster, component));
-        let images = config_hash(format!("{} {}", desired[0].image, desired[1].image).as_bytes());
+        let [name_server, broker] = &desired;
+        let images = config_hash(format!("{} {}", name_server.image, broker.image).as_bytes());
         let scope = fingerprint(&json!({
             "uid": cluster.uid,
             "generation": cluster.generation,
@@ -388,8 +408,9 @@ impl RolloutGuard {
         guard.retry_if_cause_is_gone(cluster, observed);
         guard.apply_rollbacks(cluster);
 
-        // A rollback changes the fingerprint of the brokers' spec, and send checks are compared by
-        // that fingerprint. So evaluate them only after the rollbacks have been applied.
+        // Each passed send check is recorded with the fingerprint of the brokers' spec. A rollback
+        // changes that fingerprint, so evaluate the send checks only after the rollbacks have been
+        // applied.
         cluster.rollout.send_failures = send_check::failures(cluster, observed, &guard.record);
         guard
             .brokers_spec
@@ -397,29 +418,35 @@ impl RolloutGuard {
         guard
     }
 
-    /// Ends the rollbacks that were made for another spec, or for the images of another operator
-    /// version. Also allows a new spec to be retried once, even if the previous spec has been.
+    /// Ends each rollback that is superseded: either the spec has changed since the rollback
+    /// started, or a new operator version has other images than those that failed.
     fn end_superseded_rollbacks(&mut self, observed: &ObservedCluster) {
         let components = self.record.components.iter_mut().zip(COMPONENTS);
         for ((record, component), desired) in components.zip(&self.desired) {
-            // Other images within the same scope come from a new version of the operator. They end
-            // the rollback only on the cluster's turn to be updated, or if they restore the last
-            // good settings, so that no pod changes.
-            let may_update = observed.may_apply_update
-                || record
+            // New images must wait for the cluster's turn to be updated. The exception is a return
+            // to the last good settings, because that changes no pod.
+            let desires_last_good = || {
+                record
                     .last_good
                     .as_ref()
-                    .is_some_and(|good| good.is_same_as(desired));
+                    .is_some_and(|good| good.is_same_as(desired))
+            };
+            let may_update = observed.may_apply_update || desires_last_good();
             let is_superseded = record.rollback.as_ref().is_some_and(|rollback| {
-                rollback.scope != self.scope || (rollback.images != self.images && may_update)
+                // The scope identifies the spec. If only the images differ, they come from a new
+                // operator version.
+                let has_new_spec = rollback.scope != self.scope;
+                let has_new_images = rollback.images != self.images;
+                has_new_spec || (has_new_images && may_update)
             });
             if !is_superseded {
                 continue;
             }
             record.rollback = None;
 
-            // A pod that still crashes has not tried the new settings yet, and they may repair it.
-            // Forget the last good settings, so that its crash cannot start another rollback.
+            // A pod may still be crashing from the superseded settings. Its crash must not start
+            // another rollback before the pod has tried the new settings. So forget the last good
+            // settings, without which no rollback can start.
             let mut pods = observed
                 .pods
                 .iter()
@@ -429,6 +456,8 @@ impl RolloutGuard {
             }
         }
 
+        // Each spec is retried at most once after a rollback. If the recorded retry was that of an
+        // earlier spec, forget it.
         self.record
             .retried_scope
             .take_if(|scope| *scope != self.scope);
@@ -513,8 +542,10 @@ impl RolloutGuard {
         })
     }
 
-    /// Records which settings work and which have failed, and starts rollbacks. Returns the
-    /// refusals that tell the user about rollbacks, and about failures that cannot be rolled back.
+    /// Records which settings work and which have failed, and starts rollbacks.
+    ///
+    /// Returns the refusals to show to the user: one for each rollback, and one for each failure
+    /// that cannot be rolled back.
     pub(super) fn review(
         &mut self,
         cluster: &ValidatedClusterSpec,
@@ -522,8 +553,8 @@ impl RolloutGuard {
         objects: &DesiredKubeObjects,
         roll: &RollingRestartPlan,
     ) -> Vec<RejectedSpecChange> {
-        // Remember with which spec each group has passed its send check, so that a later failure
-        // can be blamed on the change.
+        // For each broker group that has passed its send check, record the current spec. If the
+        // group later fails the check with another spec, the spec change is to blame.
         let passed_groups =
             send_check::passed(observed).map(|group| (group, self.brokers_spec.clone()));
         self.record.passed.extend(passed_groups);
@@ -534,10 +565,10 @@ impl RolloutGuard {
             "correct the spec, or remove the cause; the spec is tried again when it changes, or when a pod with its settings can start beside the servers"
         };
 
-        // The name servers are reviewed first, so the brokers see their rollback as
-        // `previous_rollback`.
+        // The loop reviews the name servers first, and then the brokers. `name_server_rollback`
+        // passes the result of the first iteration to the second.
         let mut refusals = Vec::new();
-        let mut previous_rollback: Option<Rollback> = None;
+        let mut name_server_rollback: Option<Rollback> = None;
         let components = self.record.components.iter_mut().zip(COMPONENTS);
         for ((record, component), desired) in components.zip(&self.desired) {
             let state = ComponentState {
@@ -547,19 +578,19 @@ impl RolloutGuard {
                 component,
             };
 
-            // The pods can be judged only once Kubernetes has the settings of this plan. Until
-            // then, no pod is suspected of failing.
+            // The pods can be judged only once Kubernetes has the settings of this plan.
             if let Some(applied) = state.applied_settings(objects) {
                 // Passed send checks are remembered only for the duration of a rolling restart.
                 if component == ClusterComponent::Broker && state.is_settled() {
                     self.record.passed.clear();
                 }
 
-                // If the name servers are rolled back, the brokers share that rollback instead of
-                // trying their part of the change.
                 let current = desired.with_applied_images(applied);
+
+                // If the name servers are rolled back, roll back the brokers too, instead of trying
+                // the brokers' part of the same change.
                 if record.rollback.is_none() && record.can_roll_back(&current) {
-                    record.rollback.clone_from(&previous_rollback);
+                    record.rollback.clone_from(&name_server_rollback);
                 }
                 if record.rollback.is_none() {
                     refusals.extend(record.review(
@@ -571,6 +602,7 @@ impl RolloutGuard {
                     ));
                 }
             } else {
+                // The pods cannot be judged yet, so none is suspected of failing.
                 record.suspect = None;
             }
 
@@ -584,7 +616,7 @@ impl RolloutGuard {
                     ),
                 });
             }
-            previous_rollback.clone_from(&record.rollback);
+            name_server_rollback.clone_from(&record.rollback);
         }
         refusals
     }
@@ -647,25 +679,34 @@ fn start_checks(
     Some(pods)
 }
 
-/// Returns the pod that checks whether a server can start with the `desired` settings.
+/// Returns a pod that checks whether a server can start with the `desired` settings. `good` are the
+/// last good settings, to which the servers were rolled back.
 ///
-/// For brokers, it imitates the first group whose pool settings have changed, or else the first
-/// group.
+/// For brokers, the pod is modeled on the first group whose pool settings have changed. If there is
+/// no such group, it is modeled on the first group.
 fn start_check(
     cluster: &ValidatedClusterSpec,
     good: &RevertibleSettings,
     desired: &RevertibleSettings,
 ) -> Option<Pod> {
+    // Choose a broker group, together with its old and its new pool settings. For the fallback,
+    // the desired pool settings serve as both.
     let first_group = || {
         let pool = desired.pools.first()?;
-        Some((*pool.groups.first()?, [&pool.settings; 2]))
+        Some((*pool.groups.first()?, [&pool.settings, &pool.settings]))
     };
-    let (set, old_settings, new_settings) = match good.changed_group(desired).or_else(first_group) {
+    let model_group = good.changed_group(desired).or_else(first_group);
+
+    let (stateful_set_name, old_settings, new_settings) = match model_group {
         Some((group, [old_pool, new_pool])) => {
-            let set = names::broker_group(&cluster.name, group);
-            (set, good.in_pool(old_pool), desired.in_pool(new_pool))
+            let stateful_set_name = names::broker_group(&cluster.name, group);
+            (
+                stateful_set_name,
+                good.in_pool(old_pool),
+                desired.in_pool(new_pool),
+            )
         }
-        // Only the name servers have no pools.
+        // Settings without any pool are those of the name servers.
         None => (
             names::name_server(&cluster.name),
             good.clone(),
@@ -673,7 +714,11 @@ fn start_check(
         ),
     };
 
-    let template = build(cluster).records.remove(&set)?.applied.template;
+    let template = build(cluster)
+        .records
+        .remove(&stateful_set_name)?
+        .applied
+        .template;
     Some(start_check_pod(
         cluster,
         &template,
@@ -695,10 +740,13 @@ impl ComponentRolloutRecord {
     }
 
     /// Records the `current` settings as good if the component works with them, or starts a
-    /// rollback if a pod fails because of them. Returns a refusal if that failure must not be
-    /// rolled back, and `None` in all other cases.
+    /// rollback if a pod fails because of them.
     ///
-    /// `scope` and `images` are stored in a new [`Rollback`].
+    /// Returns a refusal if a pod fails but the change must not be rolled back. Returns `None` in
+    /// all other cases, even if a rollback was started.
+    ///
+    /// `scope` and `images` are the fingerprints of the current spec and images, which a new
+    /// [`Rollback`] records.
     fn review(
         &mut self,
         state: &ComponentState<'_>,
@@ -713,10 +761,11 @@ impl ComponentRolloutRecord {
             return None;
         }
 
-        // Note whether a server responds with another image than the last good one. It may already
-        // have written to its store, which rules out a rollback of the image.
+        // Record whether a server is already running with an image other than the last good one.
+        // Such a server may have written to its store, which rules out a rollback of the image.
         let pods = state.pods();
-        let has_other_image = self.last_good_version.as_ref()?.image.as_deref() != applied.image();
+        let good_version = self.last_good_version.as_ref()?;
+        let has_other_image = good_version.image.as_deref() != applied.image();
         let mut updated_pods = pods.iter().filter_map(|desired| state.current_pod(desired));
         self.has_run_other_image |= has_other_image && updated_pods.any(|pod| pod.server.is_some());
 
@@ -727,14 +776,16 @@ impl ComponentRolloutRecord {
             || good.changed_group(&current).is_some();
         let failure = state.failure(&pods, may_affect_scheduling)?;
 
-        // A rollback does not help against a pull failure if it needs the same image, with the same
-        // pod settings and so the same pull secrets.
+        // If the image cannot be pulled, a rollback helps only if it changes the image or the pod
+        // settings, which include the pull secrets.
         let is_pull_failure = failure.is_pull_failure();
         if is_pull_failure && good.image == current.image && good.pod == current.pod {
             return None;
         }
-        // Nor does a rollback help if the pod fails with the last good settings themselves. If it
-        // crashes with them, forget them, so that the next change is not rolled back to them.
+
+        // A rollback cannot help if the current settings are the last good settings. If the pod
+        // crashes, these settings are no longer good. Forget them, so that no later change is
+        // rolled back to them.
         if good.is_same_as(&current) {
             if failure.pod.is_some_and(crashes) {
                 self.last_good = None;
@@ -742,8 +793,8 @@ impl ComponentRolloutRecord {
             return None;
         }
 
-        // Give the pod until its deadline to recover. `suspect` carries the start of its failure
-        // from one reconcile to the next.
+        // Give the pod `failure.deadline` seconds to recover. `self.suspect` remembers across
+        // reconciles which pod is failing, and since when.
         let now = state.observed.now.as_second();
         let failing_since = match previous_suspect {
             Some((name, since)) if name == failure.name => since,
@@ -910,10 +961,11 @@ impl<'a> ComponentState<'a> {
             .min_by_key(|failure| failure.deadline)
     }
 
-    /// Returns how one pod fails with the current settings: it crashes, stays pending, or belongs
-    /// to a group that fails its send check. Returns `None` if it does not fail.
+    /// Checks whether a pod fails with the current settings, and returns the failure if so. A pod
+    /// fails if it crashes, stays pending, or belongs to a broker group that fails its send check.
     ///
-    /// A pending pod is a failure only if the change `may_affect_scheduling`.
+    /// A pending pod counts as failing only if `may_affect_scheduling` says that the change of
+    /// settings could be the cause.
     fn pod_failure(
         &self,
         desired: &DesiredPod,
@@ -934,15 +986,19 @@ impl<'a> ComponentState<'a> {
                 name: name.clone(),
                 pod,
                 why: format!("{name} cannot run with the new settings{detail}"),
+                // A crashing pod gets no time to recover.
                 deadline: 0,
                 has_external_cause: failure_reason
                     .is_some_and(|failure_reason| failure_reason.starts_with(CONFIG_ERROR)),
             });
         }
 
-        // A pod is pending if it has not been created, or has no IP yet.
-        let is_pending = self.observed.pod(name).is_none()
-            || pod.is_some_and(|pod| pod.ip.is_none() && !pod.terminating && !pod.ignored);
+        // A pod is pending if it has not been created yet, or if it has the current settings but no
+        // IP address yet.
+        let is_missing = self.observed.pod(name).is_none();
+        let waits_for_ip =
+            pod.is_some_and(|pod| pod.ip.is_none() && !pod.terminating && !pod.ignored);
+        let is_pending = is_missing || waits_for_ip;
         if is_pending && may_affect_scheduling {
             return Some(PodFailure {
                 name: name.clone(),

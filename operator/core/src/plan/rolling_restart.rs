@@ -151,7 +151,8 @@ impl ClassifiedPod<'_> {
     }
 }
 
-/// All pods that take part in a rolling restart, in order, and the state of the groups.
+/// Returns all pods that take part in a rolling restart, in restart order. Also returns the
+/// observed state of each broker group.
 fn restart_order(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -163,28 +164,29 @@ fn restart_order(
         .map(|group| ObservedBrokerGroup::observe(cluster, observed, *group))
         .collect();
 
-    // Brokers that are about to be removed take part only if they need a new address. Without it
-    // they stay unhealthy, and can block their own removal: failover is turned off before a group
-    // shrinks, and that requires all its brokers to be healthy.
-    let needs_new_address = |desired: &DesiredPod| {
+    // A surplus broker is about to be removed, so it normally does not restart. The exception is a
+    // broker with a stale address, which stays unhealthy until it restarts. That could block its
+    // removal: before a group shrinks, failover is turned off, which requires all brokers of the
+    // group to be healthy.
+    let has_stale_address = |desired: &DesiredPod| {
         observed
             .pod(&desired.pod)
             .is_some_and(|pod| stale_address(observed, pod).is_some())
     };
     let mut pods: Vec<DesiredPod> = desired_pods(cluster)
         .into_iter()
-        .filter(|desired| !is_surplus_member(cluster, &desired.pod) || needs_new_address(desired))
+        .filter(|desired| !is_surplus_member(cluster, &desired.pod) || has_stale_address(desired))
         .collect();
 
     // Name servers come first, then one group after the other. Within a group, lagging brokers come
-    // first and the master last. The sort is stable, so pods with equal keys stay ordered from the
-    // highest ordinal down.
+    // first and the master last (`false` sorts before `true`). `desired_pods` lists the highest
+    // ordinal first, and the stable sort keeps that order among equal keys.
     pods.sort_by_cached_key(|desired| {
         let group = group_of(&groups, desired);
         let is_master = group.is_some_and(|group| group.master.as_ref() == Some(&desired.pod));
-        let is_behind = check_healthy(observed, desired, group)
+        let is_lagging = check_healthy(observed, desired, group)
             .is_err_and(|unhealthy| unhealthy.availability == PodAvailability::Lagging);
-        (desired.component, desired.group, is_master, !is_behind)
+        (desired.component, desired.group, is_master, !is_lagging)
     });
     (pods, groups)
 }
@@ -228,7 +230,7 @@ fn restart_reason(
     })
 }
 
-/// Decides whether a pod has to restart, and whether the gate allows that now.
+/// Decides whether a pod has to restart, and whether the safety gate allows the restart now.
 fn restart_state(
     cluster: &ValidatedClusterSpec,
     objects: &DesiredKubeObjects,
@@ -243,18 +245,19 @@ fn restart_state(
         return PodRestartState::RevisionPending;
     };
 
-    // A pod restarts either for an ordinary `reason`, or because its volume is to be replaced.
-    // `replacement_verdict` is `None` unless it is, and then says whether the gate allows that.
+    // A pod restarts either for an ordinary `reason`, or to replace its volume. If the volume is to
+    // be replaced, `replacement_verdict` says whether the gate allows the replacement.
     let reason = restart_reason(cluster, objects, observed, pod, &revision);
     let replacement_verdict = pools::replaces_volume(cluster, pod)
         .then(|| gate.check(GatedStep::ReplaceVolume(desired, pod)));
-    let (why, may_replace) = match (reason, replacement_verdict) {
+    let (why, volume_verdict) = match (reason, replacement_verdict) {
         (None, None) => return PodRestartState::UpToDate,
         (Some(why), None) => (why, Ok(())),
-        // The volume cannot be replaced yet, but a restart with the old volume may repair the pod,
-        // and the group with it.
+        // The volume cannot be replaced yet, and the pod is not ready. Restart the pod with its old
+        // volume, because that may repair the pod and its group.
         (Some(why), Some(Err(_))) if !pod.ready => (why, Ok(())),
-        // Otherwise the replacement takes precedence, and the restart waits until it is allowed.
+        // In all other cases the replacement takes precedence over the ordinary reason, and the
+        // restart waits until the gate allows the replacement.
         (_, Some(verdict)) => (pools::RESTART_REASON.to_owned(), verdict),
     };
 
@@ -268,8 +271,9 @@ fn restart_state(
         revision,
     };
 
-    // A forced restart skips the rules for brokers, but not those that protect the pod's volume.
-    let mut verdict = gate.check(GatedStep::StopPod(desired)).and(may_replace);
+    // Every restart needs the `StopPod` check and the verdict on the volume. The `RestartBroker`
+    // check is skipped if a user forces the restart.
+    let mut verdict = gate.check(GatedStep::StopPod(desired)).and(volume_verdict);
     if !is_forced && desired.component == ClusterComponent::Broker {
         verdict = verdict.and_then(|()| gate.check(GatedStep::RestartBroker(desired, pod)));
     }
@@ -280,16 +284,17 @@ fn restart_state(
     }
 }
 
-/// Returns the next restart that repairs a pod which serves no client, or `None` if there is no
-/// such pod or it has to wait. `pods` must be in restart order.
+/// Chooses a pod that serves no client and that a restart may repair, and returns its restart.
+/// Returns `None` if there is no such pod, or if the pod has to wait. `pods` must be in restart
+/// order.
 ///
 /// The least harmful restart comes first:
 /// 1. A server that cannot run. Restarting it interrupts nothing.
 /// 2. A server that runs while its sidecar fails, if [`may_repair`] allows it.
 /// 3. A server that has no failure but is not ready or not reachable, if [`may_repair`] allows it.
 ///
-/// In the third case, the result may instead be the restart of a working broker of the same group,
-/// which has to precede the repair.
+/// In the third case, working brokers of the pod's group may have to restart first. The result is
+/// then the restart of such a broker.
 fn next_repair<'a>(pods: &'a [ClassifiedPod<'_>]) -> Option<&'a PodRestart> {
     let first_repairable = |has_symptom: fn(&ObservedPod) -> bool| {
         pods.iter()
@@ -318,15 +323,15 @@ fn next_repair<'a>(pods: &'a [ClassifiedPod<'_>]) -> Option<&'a PodRestart> {
         return None;
     }
 
-    // An elected master restarts last in its group, even if it is not ready. So the regular order
-    // still applies to the master of a group with failover, and to all members of a dledger group
-    // that has a leader. Any other pod is repaired at once.
-    let keeps_regular_order = candidate.group.is_some_and(|group| {
+    // An elected master must restart last in its group, even if it is not ready. So two kinds of
+    // candidates wait for their turn: any member of a dledger group that has a leader, and the
+    // master of a group with failover. Any other candidate is repaired at once.
+    let waits_for_its_turn = candidate.group.is_some_and(|group| {
         let has_dledger_leader = group.raft.is_some();
         let is_failover_master = group.failover.is_some() && candidate.is_master;
         has_dledger_leader || is_failover_master
     });
-    if !keeps_regular_order {
+    if !waits_for_its_turn {
         return candidate.repair();
     }
 
@@ -358,8 +363,8 @@ fn may_repair(pods: &[ClassifiedPod<'_>], candidate: &ClassifiedPod<'_>) -> bool
         .any(|entry| matches!(entry.state, PodRestartState::UpToDate) && entry.unhealthy.is_some())
 }
 
-/// Returns the working brokers that restart now: the next broker of one group, or of several
-/// groups.
+/// Returns the restarts of working brokers that happen now: at most one for each group, and
+/// possibly for several groups in parallel.
 fn next_brokers(
     cluster: &ValidatedClusterSpec,
     gate: &SafetyGate<'_>,
@@ -368,10 +373,11 @@ fn next_brokers(
     let mut candidates: Vec<RestartCandidate> = Vec::new();
     let mut canaries = RestartCanaryStatus::default();
     for broker in pods.iter().filter(|entry| entry.is_broker()) {
-        // The pods are sorted by group, and only the first due broker of each group is a candidate.
+        // Each group has at most one candidate: its first broker whose restart is due. The pods are
+        // sorted by group, so only the last candidate can belong to this group.
         let group = broker.desired.group;
-        let has_candidate = candidates.last().is_some_and(|last| last.group == group);
-        if !has_candidate && let Some(restart) = broker.regular_restart() {
+        let group_has_candidate = candidates.last().is_some_and(|last| last.group == group);
+        if !group_has_candidate && let Some(restart) = broker.regular_restart() {
             candidates.push(RestartCandidate {
                 group,
                 is_master: broker.is_master,
@@ -379,7 +385,8 @@ fn next_brokers(
             });
         }
 
-        // A healthy broker that already has the new settings is the canary for its role.
+        // A healthy broker that already runs with the new settings is a canary: it proves that
+        // these settings work for its role, master or slave.
         let proves_new_settings = matches!(broker.state, PodRestartState::UpToDate)
             && broker.unhealthy.is_none()
             && broker.pod.is_some_and(|pod| !pod.ignored);
@@ -408,8 +415,8 @@ pub(super) fn plan_rolling_restart(
         .map(|desired| classify(cluster, objects, observed, &gate, &groups, desired))
         .collect();
 
-    // List the outdated pods before any is deferred, because a deferred pod is still outdated but
-    // its state no longer says so.
+    // List the outdated pods before `defer_ignored_pods` runs. A deferred pod is still outdated,
+    // but its state `Deferred` would keep it off this list.
     let outdated: Vec<OutdatedPod> = pods.iter().filter_map(ClassifiedPod::as_outdated).collect();
     defer_ignored_pods(&mut pods);
 
@@ -419,11 +426,15 @@ pub(super) fn plan_rolling_restart(
     });
     let unfinished_step = pods.iter().find_map(ClassifiedPod::unfinished_step);
 
-    // `delay` is the reason why working pods have to wait, if there is one.
+    // Why working pods may not restart yet, or `None` if nothing delays them.
     let mut delay = pods.iter().find_map(ClassifiedPod::delays_others).cloned();
 
-    // The first case that applies decides: a forced restart, a step that has to finish first, a
-    // repair, a working name server, and finally working brokers.
+    // The first case that applies decides:
+    // 1. A restart that a user forces happens at once.
+    // 2. While an earlier step is unfinished, nothing restarts.
+    // 3. A broken pod is repaired.
+    // 4. A working name server restarts.
+    // 5. Working brokers restart, unless they are delayed.
     let restarts = if let Some(restart) = forced_restart {
         vec![restart.clone()]
     } else if unfinished_step.is_some() {
@@ -431,8 +442,9 @@ pub(super) fn plan_rolling_restart(
     } else if let Some(repair) = next_repair(&pods) {
         vec![repair.clone()]
     } else if let Some(restart) = next_name_server(&pods) {
-        // `next_name_server` has checked the pods that delay name servers. So only the gate can
-        // still delay this restart, and its verdict replaces `delay`.
+        // Not every unhealthy pod delays a name server, and `next_name_server` has already checked
+        // those that do. So discard the general `delay`: only the gate can still delay this
+        // restart.
         let verdict = gate.check(GatedStep::RestartNameServer(&outdated));
         delay = verdict.err().map(|blocker| blocker.why);
         if delay.is_none() {
@@ -465,16 +477,18 @@ fn classify<'a>(
 ) -> ClassifiedPod<'a> {
     let pod = observed.pod(&desired.pod);
     let group = group_of(groups, &desired);
+
+    // A rolling restart does not wait for an ignored pod, so such a pod counts as healthy.
     let unhealthy = if pod.is_some_and(|pod| pod.ignored) {
         None
     } else {
         check_healthy(observed, &desired, group).err()
     };
 
-    // A master with a fixed role is treated as the master even while it is not ready.
-    let role = configured_role(cluster, desired.group, desired.ordinal);
+    // With fixed roles, the configured master counts as the master even while it is not ready.
+    let fixed_role = configured_role(cluster, desired.group, desired.ordinal);
     let is_master = group.is_some_and(|group| group.master.as_ref() == Some(&desired.pod))
-        || role == Some(BrokerStatusRole::Master);
+        || fixed_role == Some(BrokerStatusRole::Master);
 
     let state = restart_state(cluster, objects, observed, gate, &desired);
     ClassifiedPod {
@@ -522,8 +536,10 @@ fn next_name_server<'a>(pods: &'a [ClassifiedPod<'_>]) -> Option<&'a PodRestart>
 
 /// Returns the most important thing that the rolling restart waits for.
 ///
-/// `restarts` are the restarts that happen now, `unfinished_step` describes a step that has begun,
-/// and `delay` says why the working pods have to wait.
+/// - `restarts` are the restarts that happen now.
+/// - `unfinished_step` describes an earlier step that has not finished, such as a pod that is still
+///   missing.
+/// - `delay` says why working pods may not restart yet.
 fn explain_wait(
     pods: &[ClassifiedPod<'_>],
     restarts: &[PodRestart],
@@ -538,14 +554,14 @@ fn explain_wait(
         })
         .partition(|blocker| blocker.risk == StepRisk::Quorum);
 
-    // A quorum at risk is reported if nothing restarts. Otherwise the order of importance is the
-    // unfinished step, the delay, and any other blocker.
+    // If nothing restarts and a pod is blocked to protect a quorum, report that blocker. Otherwise
+    // report the first of these that exists: the unfinished step, the delay, another blocker.
     let wait = if restarts.is_empty()
         && let Some(blocker) = quorum_blockers.first()
     {
         match unfinished_step {
-            // The step may take long, for example if a pod stays missing. So add the blocker's
-            // message, which says how many members are left.
+            // The unfinished step may take long, for example if a pod stays missing. So append the
+            // blocker's message, which says how many members of the quorum are left.
             Some(step) => (
                 WaitReason::PodsNotReady,
                 Some(format!("{step}; {}", blocker.why)),

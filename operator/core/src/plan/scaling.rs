@@ -273,8 +273,9 @@ pub(super) fn recorded_close_reason(
     observed.group_record(&cluster.name, group)?.close_reason
 }
 
-/// Decides which groups stay for now and which of them are closed, and stores that in `cluster`.
-/// Returns the metadata to copy between groups, and the progress of a removal.
+/// Decides which broker groups exist for now and which of them are closed to new messages, and
+/// stores both decisions in `cluster`. Returns the metadata to copy between groups, and the
+/// progress of the group that is being removed, if any.
 ///
 /// If `may_act` is false, every group stays as it is, and the plan is empty.
 pub(super) fn scale(
@@ -288,8 +289,9 @@ pub(super) fn scale(
         return ScalingPlan::default();
     }
 
-    // During a migration, each group gets its topics from its old master. So nothing is copied
-    // between groups, and only a group that is already closed can be removed.
+    // During a migration from another cluster, each group gets its topics from its master in that
+    // cluster. So nothing is copied between groups, and only a group that is already closed can be
+    // removed.
     let is_migrating = cluster.broker.migration.is_some();
     let leaving_group = next_to_leave(cluster, observed)
         .filter(|group| !is_migrating || cluster.broker.closed.contains_key(group));
@@ -313,10 +315,11 @@ pub(super) fn scale(
     planner.scaling
 }
 
-/// Returns the groups that are closed before this plan takes any step, with the reasons.
+/// Returns the broker groups that are closed to new messages before this plan takes any step, each
+/// with its reason.
 ///
 /// A running group keeps its recorded reason. A group that has yet to start is closed as `New` if
-/// it has no data, and may be closed as `Joining` if it restarts on retained volumes.
+/// it has no data. If it restarts on retained volumes, it is either open or closed as `Joining`.
 fn closed_groups(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -334,27 +337,30 @@ fn closed_groups(
         let recorded_reason = recorded_close_reason(cluster, observed, group);
 
         let reason = if !is_desired && has_no_own_messages(cluster, observed, group) {
-            // The group was removed before it ever started. As a new group, it needs no drain.
+            // The group was removed from the spec before it ever started. Marking it as `New` lets
+            // it be deleted without a drain.
             Some(BrokerGroupCloseReason::New)
         } else if running_groups.contains(&group) {
-            // During a migration, a desired group does not wait for the topics of the others.
+            // During a migration, a group in the spec is open: it does not wait for the topics of
+            // the other groups.
             if is_migrating && is_desired {
                 None
             } else {
                 recorded_reason
             }
         } else if is_desired && (is_new_cluster || is_migrating) {
-            // All groups begin at the same time, and there is nothing to copy.
+            // All groups start at the same time, so no group has to wait for topics.
             None
         } else if recorded_reason == Some(BrokerGroupCloseReason::New) || !has_retained_data(group)
         {
             // The group starts without messages, and waits for the topics of the others.
             Some(BrokerGroupCloseReason::New)
         } else {
-            // The group restarts on its retained volumes, and stays open or closed as it was. If it
-            // was leaving, it has to pass the checks for a leaving group again. If its former state
-            // is unknown, it opens at once only if it is in the spec and no other group has run,
-            // because it cannot lack any topics then.
+            // The group restarts on its retained volumes. If it was open, it stays open. If it was
+            // closed, even because it was leaving, it is now closed as `Joining`.
+            //
+            // If its former state is unknown, it is open only if it is in the spec and no other
+            // group has run. Only then is it certain that the group lacks no topics.
             let have_others_run =
                 !running_groups.is_empty() || observed.kept_claim_record().is_some();
             let must_join =
@@ -497,8 +503,9 @@ impl ScalingPlanner<'_> {
         });
     }
 
-    /// Copies the metadata of the established groups to each joining group, and opens the joining
-    /// groups that have all of it.
+    /// Copies the metadata of the established broker groups to each joining group, and opens the
+    /// joining groups that have all of that metadata. A group is joining while it is closed as
+    /// `New` or `Joining`. Every other running group is established.
     fn join(&mut self) {
         use BrokerGroupCloseReason::{Joining, New};
 
@@ -507,7 +514,9 @@ impl ScalingPlanner<'_> {
             .observed
             .groups()
             .partition(|group| matches!(closed.get(group), Some(New | Joining)));
-        // If no group is established, the joining groups that may have data serve as the sources.
+
+        // If no group is established, the sources are the groups that are closed as `Joining`.
+        // Unlike `New` groups, they may have data on their volumes.
         if source_groups.is_empty() {
             source_groups.extend(
                 joining_groups
@@ -596,18 +605,19 @@ impl ScalingPlanner<'_> {
         self.scaling.waiting.get_or_insert(why);
     }
 
-    /// Returns the copies that give the master `to` the metadata of the `sources` that its
-    /// `inventory` lacks.
+    /// Plans how to copy from the `sources` the metadata that the master `to` lacks. `inventory`
+    /// lists the metadata that `to` has now.
     ///
-    /// Each topic and consumer group comes from the first source that has it. The readers are
-    /// copied only once everything else is there.
+    /// Each topic and consumer group comes from the first source that has it. Once all of these are
+    /// in place, the topics' readers are copied: the consumer groups that have offsets in a topic.
     fn missing_metadata(
         &self,
         to: &str,
         inventory: &BrokerMetadataInventory,
         sources: &[GroupInventory],
     ) -> Vec<PlannedMetadataCopy> {
-        // A name is covered if the target has it, or if an earlier copy brings it.
+        // A topic or consumer group is covered if `to` has it, or if a copy from an earlier source
+        // brings it.
         let mut covered_topics: BTreeSet<&String> = inventory.topics.keys().collect();
         let mut covered_groups: BTreeSet<&String> = inventory.consumer_groups.iter().collect();
 
@@ -619,8 +629,8 @@ impl ScalingPlanner<'_> {
                 ..PlannedMetadataCopy::default()
             };
             for (name, topic) in &source.topics {
-                // Static topics, and topics whose keys must keep their queues, stay on their
-                // groups.
+                // Static topics are not copied. Neither are ordered topics whose message keys must
+                // keep their queues.
                 let may_spread = topic.logical_queues.is_none()
                     && !has_pinned_keys(self.cluster, &self.inventories, name);
                 if may_spread && covered_topics.insert(name) {
@@ -633,7 +643,8 @@ impl ScalingPlanner<'_> {
                 }
             }
 
-            // Every copy brings the missing users along, so an otherwise empty copy may be needed.
+            // Executing a copy also transfers the users that `to` lacks. So if users are missing, a
+            // copy is needed even if it has no topic and no consumer group.
             let lacks_users = source
                 .users
                 .iter()
@@ -652,9 +663,9 @@ impl ScalingPlanner<'_> {
         missing_readers(to, inventory, masters, &[])
     }
 
-    /// Spreads the topics that are listed in `rebalanceTopics` over all groups of the spec. Each is
-    /// first copied to the groups that lack it, and then its queue list in the name servers is
-    /// updated.
+    /// Spreads the topics that are listed in `rebalanceTopics` over all groups of the spec. Each
+    /// topic is first copied to the groups that lack it. For an order topic, the name servers' list
+    /// of queues is then updated.
     fn rebalance(&mut self) {
         let topics = self.cluster.broker.rebalance_topics.clone();
         if topics.is_empty() {
@@ -670,13 +681,13 @@ impl ScalingPlanner<'_> {
                 |inventory: &BrokerMetadataInventory| inventory.topics.contains_key(&topic);
 
             // Copy from the first master that has the topic.
-            let Some((_, from, source)) =
+            let Some((_, from, source_inventory)) =
                 masters.iter().find(|(.., inventory)| has_topic(inventory))
             else {
                 continue;
             };
             // Static topics are never copied.
-            if source.topics[&topic].logical_queues.is_some() {
+            if source_inventory.topics[&topic].logical_queues.is_some() {
                 continue;
             }
 
@@ -691,9 +702,10 @@ impl ScalingPlanner<'_> {
                 })
                 .collect();
 
-            // The name servers list the new queues only once every group has them.
+            // Add the new queues to the name servers' list only once every group has the topic.
             if copies.is_empty() {
-                self.update_order_topic(&topic, None, &masters);
+                let leaving_group = None;
+                self.update_order_topic(&topic, leaving_group, &masters);
             }
             self.scaling.copies.extend(copies);
         }
@@ -755,13 +767,17 @@ impl ScalingPlanner<'_> {
 
         match self.check(GatedStep::DiscardGroup(group)) {
             // A group that was never open needs no drain, and is closed already.
-            Ok(()) => self.remove(group, true, &mut progress),
+            Ok(()) => {
+                let is_closed = true;
+                self.remove(group, is_closed, &mut progress);
+            }
+            // The user has declared the group lost, so its unread messages are given up.
             Err(_) if self.check(GatedStep::GiveUpGroup(group)).is_ok() => {
                 self.remove(group, is_closed, &mut progress);
             }
-            // The group was never open, but something else than unread messages blocks its removal.
-            // It just waits: if it were drained, it could open again without the topics of the
-            // other groups.
+            // The group was never open, but its removal is blocked by something other than unread
+            // messages. Just wait. Do not start a drain, because a drain can reopen the group,
+            // which would then be open without the topics of the other groups.
             Err(blocker) if blocker.risk != StepRisk::UnreadMessages => {
                 progress.waiting = Some(blocker.why);
                 progress.remedy = blocker.remedy;
@@ -771,9 +787,9 @@ impl ScalingPlanner<'_> {
         self.scaling.scale_in = Some(progress);
     }
 
-    /// Takes the next step with a leaving group that may have unread messages: moves its topics,
-    /// closes it, or waits until it is drained. `is_closed` says whether an earlier plan has closed
-    /// it.
+    /// Takes the next step in removing a group that may have unread messages: copies its topics to
+    /// the staying groups, closes it, or waits until it is drained. `is_closed` says whether an
+    /// earlier plan has closed the group.
     fn close_and_drain(&mut self, group: i32, is_closed: bool, progress: &mut ScaleInProgress) {
         let (from, inventory) = match self.master_of(group) {
             Ok(master) => master,
@@ -784,11 +800,12 @@ impl ScalingPlanner<'_> {
             Err(why) => return self.report_missing_master(group, why, progress),
         };
 
-        // A blocker with a remedy can be removed only by the user. It stops the removal, and
-        // reopens the group.
         let copies = metadata_to_migrate(self.cluster, &from, &inventory, &staying);
         let close_blocker = self.check(GatedStep::CloseGroup(group)).err();
         let move_blocker = self.move_blocker(group, is_closed, &copies);
+
+        // A blocker that has a remedy does not go away until the user applies that remedy. Such a
+        // blocker stops the removal. If the group was closed for the removal, it is opened again.
         let mut blockers = close_blocker.iter().chain(&move_blocker);
         if let Some(refusal) = blockers.find(|blocker| blocker.remedy.is_some()) {
             let closed = &mut self.cluster.broker.closed;
@@ -802,9 +819,9 @@ impl ScalingPlanner<'_> {
             return;
         }
 
-        // The group has handed over when the other groups have its metadata, so that nothing is
-        // left to copy, and when no order topic lists it any more. An open group also waits until
-        // the gate allows closing it.
+        // The group has handed over its work when no metadata is left to copy, and no order topic
+        // lists the group any more. If the group is still open and something blocks closing it, the
+        // handover waits.
         let has_handed_over = if !is_closed && let Some(blocker) = close_blocker {
             progress.waiting = Some(blocker.why);
             false
@@ -947,11 +964,12 @@ pub(super) fn remaining_backlog(
     ))
 }
 
-/// Returns the copies that give the `staying` groups the metadata of a leaving group. `from` and
-/// `leaving` are the pod and the inventory of its master.
+/// Plans how to copy the metadata of a leaving broker group to the `staying` broker groups. `from`
+/// is the pod of the leaving group's master, and `leaving` is the inventory of that master.
 ///
-/// Topics and consumer groups are copied first, and the readers of the topics by a later plan. An
-/// empty result means that the staying groups have everything.
+/// Topics and consumer groups are copied first. A later plan then copies the topics' readers, which
+/// are the consumer groups that have offsets in a topic. An empty result means that the staying
+/// groups have everything.
 fn metadata_to_migrate(
     cluster: &ValidatedClusterSpec,
     from: &str,
@@ -968,8 +986,9 @@ fn metadata_to_migrate(
         })
         .collect();
 
-    // Each staying group gets the consumer groups that it lacks, and the moving topics of which it
-    // has fewer writable queues than the leaving group.
+    // Each staying group gets the consumer groups that it lacks. It also gets a topic from
+    // `topics_to_move`, unless it already has as many writable queues of that topic as the leaving
+    // group.
     let mut copies = Vec::new();
     for (_, to, inventory) in staying {
         let topics = topics_to_move.iter().filter(|(name, topic)| {
@@ -995,8 +1014,8 @@ fn metadata_to_migrate(
         return copies;
     }
 
-    // The readers are copied once the topics are there. The leaving group may be the only one that
-    // knows them.
+    // All topics are in place, so copy their readers now. The leaving group may be the only broker
+    // group that knows these readers.
     let from = from.to_owned();
     let ignored_groups = &cluster.broker.scale_in.ignored_consumer_groups;
     staying

@@ -18,8 +18,11 @@ use crate::spec_hash::fingerprint;
 use crate::validate::{PasswordRotation, SecuritySettings, ValidatedClusterSpec, ValidatedTlsSpec};
 
 impl PasswordRotation {
-    /// Returns the next step towards the password generation `desired`. First all brokers accept
-    /// both passwords, then they sign with the new one, and then they forget the old one.
+    /// Returns the next step of rotating the brokers' internal password to the generation
+    /// `desired`.
+    ///
+    /// A rotation has three steps. First all brokers accept both passwords, then they sign with the
+    /// new password, and then they forget the old password.
     fn step_towards(desired: i32, pods: &[&ObservedPod]) -> Self {
         let rotations = || pods.iter().filter_map(|pod| pod.password_rotation);
         let signing_generations: BTreeSet<i32> =
@@ -28,7 +31,7 @@ impl PasswordRotation {
             .into_iter()
             .filter(|generation| *generation != desired)
             .collect();
-        let is_accepted_everywhere = rotations().all(|rotation| {
+        let all_accept_desired = rotations().all(|rotation| {
             rotation.signs_with == desired || rotation.also_accepts == Some(desired)
         });
 
@@ -36,7 +39,7 @@ impl PasswordRotation {
             // All brokers sign with the desired password, so they can forget the old one.
             [] => Self::only(desired),
             // All brokers accept the desired password, so they can sign with it.
-            [old] if is_accepted_everywhere => Self {
+            [old] if all_accept_desired => Self {
                 signs_with: desired,
                 also_accepts: Some(old),
             },
@@ -45,8 +48,9 @@ impl PasswordRotation {
                 signs_with: old,
                 also_accepts: Some(desired),
             },
-            // An earlier rotation was interrupted. All brokers accept both of its passwords, so
-            // that rotation is finished first.
+            // Brokers sign with two different old passwords, because an earlier rotation was
+            // interrupted. All brokers accept both of these passwords, so finish the earlier
+            // rotation first.
             [old, newer, ..] => Self {
                 signs_with: newer,
                 also_accepts: Some(old),
@@ -72,10 +76,11 @@ impl ValidatedTlsSpec {
         }
     }
 
-    /// Returns the TLS settings for the next step from those of the running `pods` towards
-    /// `desired`. For both `desired` and the result, `None` means no TLS.
+    /// Returns the TLS settings for the next step of a change. The change leads from the settings
+    /// of the running `pods` to `desired`. For both `desired` and the result, `None` means no TLS.
     ///
-    /// Once the servers verify their peers, they stop doing so only for a spec without TLS.
+    /// Servers that verify their peers keep doing so during the change, unless `desired` turns TLS
+    /// off.
     fn step_towards(
         desired: Option<&Self>,
         pods: &[&ObservedPod],
@@ -84,39 +89,47 @@ impl ValidatedTlsSpec {
         let running_settings: Vec<&Self> = pods.iter().filter_map(|pod| pod.tls.as_ref()).collect();
         let verifying_settings = running_settings.iter().find(|tls| tls.verifies_peers);
 
-        // To turn TLS off, the servers first stop verifying their peers. When no server verifies
-        // any more, this returns `None`.
+        // TLS is turned off in two steps. While any server verifies its peers, the next settings
+        // are TLS without verification. After that, the result is `None`.
         let Some(desired) = desired else {
             return verifying_settings.map(|tls| tls.unchecked());
         };
 
-        let other_secrets: BTreeSet<&String> = running_settings
+        let old_secrets: BTreeSet<&String> = running_settings
             .iter()
             .map(|tls| &tls.secret)
             .filter(|secret| **secret != desired.secret)
             .collect();
         let some_lack_tls = running_settings.len() < pods.len();
-        let some_lack_desired_certificate = some_lack_tls || !other_secrets.is_empty();
+        let some_lack_desired_certificate = some_lack_tls || !old_secrets.is_empty();
 
-        // The simple way is to hand out the desired certificate while no server verifies its peers.
-        // The gate forbids that step if it would weaken the protection.
-        let unchecked = desired.unchecked();
-        if some_lack_desired_certificate && gate.check(GatedStep::ChangeTls(&unchecked)).is_ok() {
-            return Some(unchecked);
+        // The simple way to install the desired certificate is to do it with verification turned
+        // off. The gate forbids this if the servers already verify their peers, or enforce TLS, and
+        // the spec asks for that too.
+        let without_verification = desired.unchecked();
+        if some_lack_desired_certificate
+            && gate
+                .check(GatedStep::ChangeTls(&without_verification))
+                .is_ok()
+        {
+            return Some(without_verification);
         }
 
-        // Otherwise the servers verify their peers throughout. First they all trust both
-        // authorities, then they present the desired certificate, and then they drop the old
-        // authority.
+        // Otherwise verification stays on, and the change takes three steps. `secret` has the
+        // certificate that the servers present, and `extra_ca` is a second Secret whose CA they
+        // trust.
         let all_accept_desired = running_settings
             .iter()
             .all(|tls| tls.accepts(&desired.secret));
-        let (secret, extra_ca) = match Vec::from_iter(other_secrets)[..] {
+        let (secret, extra_ca) = match Vec::from_iter(old_secrets)[..] {
+            // Step 3: all servers present the desired certificate, so they drop the old CA.
             [] => (&desired.secret, None),
+            // Step 2: all servers trust the desired CA, so they present the desired certificate.
             [old] if all_accept_desired => (&desired.secret, Some(old)),
+            // Step 1: the servers keep the old certificate, and also trust the desired CA.
             [old] => (old, Some(&desired.secret)),
-            // An earlier change was interrupted, so the servers first agree on one of its two
-            // Secrets.
+            // An earlier change was interrupted, so two old Secrets are in use. The servers first
+            // agree on one of them.
             [first, second, ..] => (first, Some(second)),
         };
         Some(Self {
@@ -127,8 +140,8 @@ impl ValidatedTlsSpec {
     }
 }
 
-/// Returns the security settings that the servers should use for now, on the way to those of the
-/// spec.
+/// Returns the security settings that the servers should use now. Changes of TLS and of passwords
+/// take several steps, so these settings may be an intermediate step towards the spec.
 pub fn effective_security(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -136,29 +149,34 @@ pub fn effective_security(
     let desired = &cluster.security;
     let pods = Vec::from_iter(observed.staying_pods());
 
-    let name_servers = observed.records.get(&names::name_server(&cluster.name));
-    let applied_pod = name_servers.and_then(|record| record.applied.template.spec.as_ref());
-    let tls = match applied_pod {
-        // While the new Secret is unusable, keep the TLS settings that were last applied. All other
-        // changes continue.
-        Some(applied_pod) if observed.unusable_tls_secret.is_some() => tls_of(applied_pod),
+    // The name servers' pod template shows which TLS settings were last applied.
+    let name_server_record = observed.records.get(&names::name_server(&cluster.name));
+    let applied_pod_spec =
+        name_server_record.and_then(|record| record.applied.template.spec.as_ref());
+    let tls = match applied_pod_spec {
+        // While the TLS Secret in the spec is unusable, keep the TLS settings that were last applied.
+        // Changes of the other settings still proceed.
+        Some(pod_spec) if observed.unusable_tls_secret.is_some() => tls_of(pod_spec),
         _ => {
             let gate = SafetyGate::new(cluster, observed);
             ValidatedTlsSpec::step_towards(desired.tls.as_ref(), &pods, &gate)
         }
     };
 
-    // As long as any broker rejects unauthenticated requests, all servers and the operator keep
-    // their credentials, even if the spec has turned authentication off.
-    let is_enforced = pods.iter().any(|pod| pod.enforces_users);
-    let transitional_mode = is_enforced.then_some(SecurityEnforcementMode::Permissive);
+    // The spec may have turned authentication off while a broker still rejects unauthenticated
+    // requests. The mode is then `Permissive`, so that all servers and the operator keep their
+    // credentials.
+    let is_authentication_enforced = pods.iter().any(|pod| pod.enforces_users);
+    let transitional_mode =
+        is_authentication_enforced.then_some(SecurityEnforcementMode::Permissive);
 
-    // The brokers' password moves towards the generation in the spec. If the spec has turned
-    // authentication off but a broker still enforces it, they settle on a generation in use.
+    // With authentication on, the brokers' password moves towards the generation in the spec. While
+    // authentication is being turned off, the brokers settle on a generation that one of them
+    // already signs with.
     let running_rotation = pods.iter().find_map(|pod| pod.password_rotation);
     let password_rotation = if desired.authentication.is_some() {
         PasswordRotation::step_towards(desired.password_rotation.signs_with, &pods)
-    } else if is_enforced && let Some(rotation) = running_rotation {
+    } else if is_authentication_enforced && let Some(rotation) = running_rotation {
         PasswordRotation::step_towards(rotation.signs_with, &pods)
     } else {
         desired.password_rotation

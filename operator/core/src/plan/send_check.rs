@@ -19,14 +19,18 @@ fn brokers(observed: &ObservedCluster) -> impl Iterator<Item = (i32, &ObservedPo
         .filter_map(|pod| Some((names::group_of(&pod.name)?, pod)))
 }
 
-/// The brokers that need a send check now if they are masters, each with the number of its group.
+/// Returns the brokers that are due for a send check, each with the number of its group. A send
+/// check sends a test message through a broker. The list also contains slaves, but only masters are
+/// checked.
 ///
-/// The list is empty outside of a rolling restart, and while the restart waits for a pod anyway.
+/// The list is empty unless a rolling restart is in progress. It is also empty while the restart is
+/// waiting for a pod to become ready.
 pub fn required_send_checks<'a>(
     cluster: &ValidatedClusterSpec,
     observed: &'a ObservedCluster,
 ) -> Vec<(i32, &'a ObservedPod)> {
-    // During a migration, the logs must stay comparable with those of the old masters.
+    // During a migration, the logs must stay comparable with those of the old masters, so no test
+    // message may be added.
     if cluster.paused || cluster.broker.migration.is_some() {
         return Vec::new();
     }
@@ -42,8 +46,9 @@ pub fn required_send_checks<'a>(
         return Vec::new();
     }
 
-    // The record of passed groups is cleared when a rolling restart ends. So it also covers the end
-    // of the restart, when no pod is outdated any more.
+    // A rolling restart is in progress while a pod is outdated. It also counts as in progress after
+    // the last pod has restarted, as long as the record lists groups that have passed a check. That
+    // list is cleared when the rolling restart ends.
     let has_passed_groups = observed
         .records
         .get(&names::name_server(&cluster.name))

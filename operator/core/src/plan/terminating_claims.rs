@@ -15,30 +15,36 @@ use crate::validate::ValidatedClusterSpec;
 const RESERVE_VOLUME: &str =
     r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain","claimRef":{"uid":null}}}"#;
 
-/// Postpones hibernation and the removal of name servers while stopping a pod would delete its
-/// claim. Hibernation also waits while a group moves to another storage class.
+/// Postpones hibernation and the scale-in of name servers, if they would stop a pod whose
+/// PersistentVolumeClaim is terminating. Only the running pod keeps such a claim alive. Hibernation
+/// also waits while a broker group moves to another storage class.
 ///
-/// A change is postponed by undoing it in `cluster`. Returns a status message in that case.
+/// To postpone a change, this function reverts the change in `cluster`, and returns a status
+/// message. Returns `None` if nothing is postponed.
 ///
-/// This function must not depend on the servers' reports, because its result decides which servers
-/// are queried.
+/// This function must not use the status that brokers and name servers report, because the modified
+/// `cluster` decides which servers are asked for their status.
 pub fn postpone_stops(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> Option<String> {
     let gate = SafetyGate::new(cluster, observed);
-    let stop_blocker = |set: &String| Some(gate.check(GatedStep::StopPods(set)).err()?.why);
-    let name_servers = names::name_server(&cluster.name);
+    // Returns why the pods of a StatefulSet may not stop, or `None` if they may.
+    let stop_blocker = |set: &String| {
+        let verdict = gate.check(GatedStep::StopPods(set));
+        verdict.err().map(|blocker| blocker.why)
+    };
+    let name_server_set = names::name_server(&cluster.name);
 
     let hibernation_blocker = if cluster.hibernated {
         observed
             .groups()
             .map(|group| names::broker_group(&cluster.name, group))
-            .chain([name_servers.clone()])
+            .chain([name_server_set.clone()])
             .find_map(|set| stop_blocker(&set))
             .or_else(|| {
-                // If a group hibernated in the middle of its move, its pods would wake up on nodes
-                // that may not reach their volumes.
+                // If a group hibernated while it moves to another storage class, its pods would
+                // wake up on nodes that may be unable to reach their volumes.
                 let group = super::pools::moving_group(cluster, observed)?;
                 let name = cluster.broker.name(group);
                 Some(format!("{name} is moving to another storage class"))
@@ -47,17 +53,18 @@ pub fn postpone_stops(
         None
     };
 
-    // If the name servers are to be scaled in but may not stop: their current number, and why.
+    // If a scale-in of the name servers is blocked, this holds their current number and the reason.
     let blocked_scale_in = observed
-        .running_size(&name_servers)
-        .filter(|size| *size > cluster.name_server.replicas)
-        .and_then(|size| Some((size, stop_blocker(&name_servers)?)));
+        .running_size(&name_server_set)
+        .filter(|running_replicas| *running_replicas > cluster.name_server.replicas)
+        .and_then(|running_replicas| Some((running_replicas, stop_blocker(&name_server_set)?)));
 
+    // Revert the blocked changes.
     if hibernation_blocker.is_some() {
         cluster.hibernated = false;
     }
-    if let Some((size, _)) = blocked_scale_in {
-        cluster.name_server.replicas = size;
+    if let Some((running_replicas, _)) = blocked_scale_in {
+        cluster.name_server.replicas = running_replicas;
     }
 
     hibernation_blocker
@@ -66,38 +73,46 @@ pub fn postpone_stops(
             .map(|(_, why)| format!("the removal of name servers is postponed: {why}")))
 }
 
-/// Handles the pods whose claims are being deleted.
+/// Protects the pods whose PersistentVolumeClaim is terminating. Such a claim is deleted as soon as
+/// its pod stops.
 ///
-/// Adds a PodDisruptionBudget for each such pod that the operator may not stop, so that a node
-/// drain cannot stop it either. Returns a refusal that tells the user how to proceed for each such
-/// pod, unless the operator is going to restart the pod anyway.
+/// If stopping such a pod is unsafe, adds a PodDisruptionBudget to `objects`, so that a node drain
+/// cannot evict the pod.
+///
+/// Returns one refusal per pod, which tells the user how to proceed. A pod gets no refusal if it is
+/// safe to stop and the operator is going to restart it anyway.
 pub(super) fn protect(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
-    outdated: &[OutdatedPod],
+    outdated_pods: &[OutdatedPod],
     objects: &mut DesiredKubeObjects,
 ) -> Vec<RejectedSpecChange> {
     let gate = SafetyGate::new(cluster, observed);
     let mut pods = desired_pods(cluster);
-    // Put the refusals for brokers first, because a long status message is truncated.
+    // `desired_pods` lists the brokers last. Reverse the list so that their refusals come first,
+    // because a long status message is truncated.
     pods.reverse();
 
     let mut refusals = Vec::new();
-    for desired in pods {
-        let name = &desired.pod;
-        let Some((pod, volume)) = observed.claim_holder(name) else {
+    for desired_pod in pods {
+        let name = &desired_pod.pod;
+        let Some((observed_pod, volume)) = observed.claim_holder(name) else {
             continue;
         };
 
-        let problem = match gate.check(GatedStep::StopPod(&desired)) {
+        let problem = match gate.check(GatedStep::StopPod(&desired_pod)) {
             Err(blocker) => {
-                let budget = disruption_budget::single_pod_budget(cluster, name, desired.component);
+                let budget =
+                    disruption_budget::single_pod_budget(cluster, name, desired_pod.component);
                 objects.pod_disruption_budgets.push(budget);
                 blocker.why
             }
             // Stopping the pod is safe, and the operator is going to restart it anyway.
-            Ok(()) if pod.rebuild || outdated.iter().any(|old| old.pod == *name) => continue,
-            // Stopping the pod is safe, but nothing will do so unless the user does.
+            Ok(()) if observed_pod.rebuild || outdated_pods.iter().any(|old| old.pod == *name) => {
+                continue;
+            }
+            // Stopping the pod is safe, but the operator has no reason to restart it, so the user
+            // must.
             Ok(()) => format!(
                 "the claim {CLAIM}-{name} is being deleted, and other brokers have its messages"
             ),

@@ -37,11 +37,12 @@ pub(super) fn fingerprint(cluster: &ValidatedClusterSpec, built: &AppliedPodSett
     )
 }
 
-/// Builds all objects as they should be now, and returns them with the operator update that is held
-/// back, if there is one.
+/// Builds all Kubernetes objects as they should be now. Also returns the operator update that is
+/// held back, if there is one.
 ///
-/// Until it is the cluster's turn, a StatefulSet that the update would change keeps its old pod
-/// template and configuration files.
+/// A new operator version may build other pod settings from the same spec. Clusters receive this
+/// *operator update* in turns. Until it is this cluster's turn, a StatefulSet that the update would
+/// change keeps its old pod template and configuration files.
 pub(super) fn build_effective(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -51,30 +52,32 @@ pub(super) fn build_effective(
         return (objects, None);
     }
 
-    let mut update = None;
+    let mut held_back_update = None;
     let sets = objects.stateful_sets.iter_mut();
     for (set, config_map) in sets.zip(&mut objects.config_maps) {
         let name = set.name_any();
         let Some(built) = objects.records.get_mut(&name) else {
             continue;
         };
+
+        // `pinned` has the settings that the StatefulSet keeps while the update is held back.
         let Some(pinned) = pinned_record(cluster, observed, &name, &built.applied) else {
             continue;
         };
 
         // If this operator builds what the pods already have, there is nothing to hold back.
         let built_files = config_map.data.get_or_insert_default();
-        let files = pinned_files(built_files, &pinned, observed.config_files.get(&name));
-        let hashes = config_hashes(Some(&files));
+        let kept_files = pinned_files(built_files, &pinned, observed.config_files.get(&name));
+        let kept_hashes = config_hashes(Some(&kept_files));
         let new = &built.applied;
         let old = &pinned.applied;
-        let is_unchanged = new.template == old.template && new.config_hashes == hashes;
+        let is_unchanged = new.template == old.template && new.config_hashes == kept_hashes;
         if is_unchanged {
             continue;
         }
 
-        // A spec change that restarts the pods anyway brings the update along. The spec change
-        // restarts no pod if it leads to the same settings as the update that is already pending.
+        // If a spec change restarts the pods anyway, apply the update together with that change. A
+        // spec change restarts no pod if it leaves the fingerprint of the pending update unchanged.
         let pending_update = Some(fingerprint(cluster, new));
         let has_spec_changed = !new.has_same_spec(old);
         let is_same_update = pinned.pending_update == pending_update;
@@ -84,23 +87,23 @@ pub(super) fn build_effective(
 
         // Keep the old template and files, and record that the update is pending.
         set.spec.get_or_insert_default().template = old.template.clone();
-        *built_files = files;
+        *built_files = kept_files;
         built.pending_update = pending_update;
         built.applied = AppliedPodSettings {
             spec_hash: new.spec_hash.clone(),
             pool_settings: new.pool_settings.clone(),
             stages: new.stages.clone(),
-            config_hashes: hashes,
+            config_hashes: kept_hashes,
             ..old.clone()
         };
-        update.get_or_insert_with(|| PendingUpgrade {
+        held_back_update.get_or_insert_with(|| PendingUpgrade {
             from: Some(old.operator_version.clone()),
             to: cluster.operator_version.clone(),
             blocker: None,
         });
     }
 
-    (objects, update)
+    (objects, held_back_update)
 }
 
 /// The record with the settings that a StatefulSet keeps while its update is held back. Normally
@@ -136,36 +139,47 @@ fn pinned_record<'a>(
     )
 }
 
-/// The last good version of a StatefulSet, if the spec has just been reverted to the spec of that
-/// version, and no server has run with another image since.
+/// Detects that the user has just reverted the spec to the last good version of a StatefulSet, and
+/// returns that version. `built` are the pod settings built from the current spec.
+///
+/// Returns `None` if there is no such revert, or if a server has run with another image since the
+/// last good version.
 fn reverted_version<'a>(
     cluster: &ValidatedClusterSpec,
     observed: &'a ObservedCluster,
     stateful_set: &str,
     built: &AppliedPodSettings,
 ) -> Option<&'a AppliedVersion> {
-    let name_servers = names::name_server(&cluster.name);
-    let components = &observed.records.get(&name_servers)?.rollout.components;
-    let is_broker = stateful_set != name_servers;
-    let rollout = &components[usize::from(is_broker)];
+    let name_server_set = names::name_server(&cluster.name);
+    let is_broker = stateful_set != name_server_set;
+
+    // The name servers' record stores the rollouts of both components.
+    let [name_server_rollout, broker_rollout] =
+        &observed.records.get(&name_server_set)?.rollout.components;
+    let rollout = if is_broker {
+        broker_rollout
+    } else {
+        name_server_rollout
+    };
     let last_good = rollout.last_good_version.as_ref()?;
     let live = observed.records.get(stateful_set)?;
 
-    // `has_run_other_image` in the record lags by one reconcile, so also check the images of this
+    // `rollout.has_run_other_image` lags by one reconcile, so also check the images of this
     // component's running servers.
     let runs_other_image = || {
         let mut servers = observed.pods.iter().filter(|pod| pod.server.is_some());
         live.applied.image() != last_good.image.as_deref()
             && servers.any(|pod| {
-                let is_same_component = names::group_of(&pod.name).is_some() == is_broker;
+                let is_broker_pod = names::group_of(&pod.name).is_some();
+                let is_same_component = is_broker_pod == is_broker;
                 is_same_component && pod.image != last_good.image
             })
     };
 
     let is_back_at_last_good =
         built.spec_hash == last_good.spec_hash && built.spec_hash != live.applied.spec_hash;
-    // If `built` is the update that is already pending, the pods never got the change that the user
-    // has taken back, so there is nothing to revert.
+    // If `built` equals the operator update that is already pending, the user has taken back a
+    // change that never reached the pods. Then there is nothing to revert.
     let is_reverted =
         is_back_at_last_good && live.pending_update != Some(fingerprint(cluster, built));
     (is_reverted && !rollout.has_run_other_image && !runs_other_image()).then_some(last_good)

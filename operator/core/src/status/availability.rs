@@ -14,19 +14,19 @@ use crate::plan::{
 /// Reason of `Available` and `Ready`.
 pub(super) const NO_WRITABLE_BROKER: &str = "NoWritableBroker";
 
-/// The condition `Available`. It is true if a name server is ready and at least one broker group
-/// accepts messages. The message names the groups that accept none.
+/// Computes the condition `Available`. It is true if a name server is ready and at least one broker
+/// group accepts messages. The condition's message names the groups that do not accept messages.
 pub(super) fn available_condition(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
-    desired: &[DesiredPod],
+    desired_pods: &[DesiredPod],
     groups: &[ObservedBrokerGroup],
 ) -> ConditionUpdate {
     if plan.cluster.hibernated {
         return ConditionUpdate::new(AVAILABLE, false, HIBERNATED, "spec.hibernated is true");
     }
 
-    let has_name_server = desired.iter().any(|pod| {
+    let has_name_server = desired_pods.iter().any(|pod| {
         pod.component == ClusterComponent::NameServer
             && check_healthy(observed, pod, None).is_ok()
             && !is_restarting(plan, &pod.pod)
@@ -35,21 +35,26 @@ pub(super) fn available_condition(
         return ConditionUpdate::new(AVAILABLE, false, "NoNameServer", "no name server is ready");
     }
 
-    let closed_groups: Vec<String> = groups
+    let closed_group_messages: Vec<String> = groups
         .iter()
         .filter_map(|group| closed_group_message(plan, observed, group))
         .collect();
-    if closed_groups.is_empty() {
+    if closed_group_messages.is_empty() {
         ConditionUpdate::new(
             AVAILABLE,
             true,
             "AllGroups",
             "all broker groups take messages",
         )
-    } else if closed_groups.len() < groups.len() {
-        ConditionUpdate::new(AVAILABLE, true, "SomeGroups", list(&closed_groups))
+    } else if closed_group_messages.len() < groups.len() {
+        ConditionUpdate::new(AVAILABLE, true, "SomeGroups", list(&closed_group_messages))
     } else {
-        ConditionUpdate::new(AVAILABLE, false, NO_WRITABLE_BROKER, list(&closed_groups))
+        ConditionUpdate::new(
+            AVAILABLE,
+            false,
+            NO_WRITABLE_BROKER,
+            list(&closed_group_messages),
+        )
     }
 }
 
@@ -116,36 +121,38 @@ fn master_pod<'a>(
     observed.pod(&master.pod)
 }
 
-/// The replica counts of a group, if its master has fewer replicas in sync than a send needs. Each
-/// kind of replication has its own counts: dledger, fixed roles, and failover.
+/// Returns the replica counts of a group if fewer replicas are in sync than a send needs. Returns
+/// `None` if there are enough, or if the group has no master that reports its state.
+///
+/// The replicas are counted differently for dledger, for fixed roles, and for failover.
 fn too_few_replicas(
     observed: &ObservedCluster,
     group: &ObservedBrokerGroup,
 ) -> Option<ReplicaCounts> {
     let server = master_pod(observed, group)?.server.as_ref()?;
-    let counts = |required, in_sync| ReplicaCounts {
+    let replica_counts = |required, in_sync| ReplicaCounts {
         expected: group.brokers.len(),
         required,
         in_sync,
     };
 
-    // In a dledger group, a send needs a majority of the voters. They are counted here, because a
-    // leader that has lost its majority needs a moment to notice.
+    // In a dledger group, a send needs a majority of the voters. Count the active voters instead of
+    // trusting the leader, because a leader needs a moment to notice that it has lost its majority.
     let raft_counts = group
         .raft
         .as_ref()
         .map(|raft| ReplicaCounts::of_raft(raft.voters.len(), raft.active.len()));
 
     // With fixed roles, a synchronous master needs two copies: its own and one slave's. Use the
-    // role that the master runs with, because after a change of the mode it keeps its old role
-    // until it restarts.
+    // role that the master reports, not the one in the spec, because after a change of the mode the
+    // master keeps its old role until it restarts.
     let is_synchronous = server
         .values
         .get("brokerRole")
         .is_some_and(|role| role == "SYNC_MASTER");
     let fixed_role_counts = match &server.replication {
         ReplicationStatus::Master { slaves, .. } if is_synchronous => {
-            Some(counts(2, 1 + slaves.len()))
+            Some(replica_counts(2, 1 + slaves.len()))
         }
         _ => None,
     };
@@ -159,7 +166,7 @@ fn too_few_replicas(
         .failover
         .as_ref()
         .and_then(|_| server.values.get("minInSyncReplicas")?.parse().ok())
-        .map(|required| counts(required, group.brokers.iter().filter(is_up).count()));
+        .map(|required| replica_counts(required, group.brokers.iter().filter(is_up).count()));
 
     [raft_counts, fixed_role_counts, failover_counts]
         .into_iter()

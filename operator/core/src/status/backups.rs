@@ -96,17 +96,22 @@ pub(super) fn revived_credentials(
     })
 }
 
-/// The value of `status.restoreDrill`, which sums up the last restore drill of each broker: the
-/// oldest time, the longest duration, and all failures.
+/// The value of `status.restoreDrill`, which sums up the last restore drill of each broker. A drill
+/// is a trial restore of the broker's backup. The summary has the oldest time, the longest
+/// duration, and all failures.
 ///
-/// The previous summary is kept while no sidecar reports a drill. Returns `None` if the spec has no
-/// drills.
+/// The previous summary is kept while no backup sidecar reports a drill. Returns `None` if the spec
+/// does not enable drills.
 pub(super) fn restore_drill(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     previous: Option<&RocketClusterStatus>,
 ) -> Option<RestoreDrillStatus> {
-    cluster.broker.backup.as_ref()?.drill.as_ref()?;
+    let backup = cluster.broker.backup.as_ref();
+    let are_drills_enabled = backup.is_some_and(|backup| backup.drill.is_some());
+    if !are_drills_enabled {
+        return None;
+    }
 
     let drills =
         || reports(observed).filter_map(|(pod, report)| Some((pod, report.drill.as_ref()?)));

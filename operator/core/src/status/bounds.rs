@@ -13,20 +13,23 @@ use crate::plan::ObservedCluster;
 /// The rows of `status.waiting` that are reserved for the next step and for the console.
 const OTHER_WAITS: usize = 2;
 
-/// Limits `status.brokers` to [`MAX_BROKER_ROWS`], keeping or dropping whole groups.
+/// Limits `status.brokers` to [`MAX_BROKER_ROWS`] rows. The rows of a broker group are kept or
+/// dropped together.
 ///
-/// Groups with a broker that is not ready are kept first, then those with an outdated broker, then
-/// those with the latest elections, for which events may still have to be sent.
+/// Groups with a broker that is not ready have the highest priority. Groups with an outdated broker
+/// come next. Then come the groups with the latest elections, because the Kubernetes events about
+/// these elections may not have been sent yet.
 pub(super) fn truncate_brokers(status: &mut RocketClusterStatus) {
     if status.brokers.len() <= MAX_BROKER_ROWS {
         return;
     }
 
+    // A row's `name` is the name of its group. Both lists have the groups in the same order.
     let rows = status.brokers.chunk_by(|a, b| a.name == b.name);
-    let mut groups = Vec::from_iter(status.broker_groups.iter_mut().zip(rows));
+    let mut groups_with_rows = Vec::from_iter(status.broker_groups.iter_mut().zip(rows));
 
-    // `false` sorts first, so the most important groups come first.
-    groups.sort_by_cached_key(|(group, rows)| {
+    // `false` sorts before `true`, so groups that are not ready or not up to date come first.
+    groups_with_rows.sort_by_cached_key(|(group, rows)| {
         (
             rows.iter().all(|row| row.ready),
             rows.iter().all(|row| row.up_to_date),
@@ -34,10 +37,11 @@ pub(super) fn truncate_brokers(status: &mut RocketClusterStatus) {
         )
     });
 
-    // A group whose rows do not fit also loses the details in its row of `status.brokerGroups`.
+    // If the rows of a group do not fit, also clear the details of the group's entry in
+    // `status.brokerGroups`.
     let mut row_count = 0;
     let mut kept_groups = BTreeSet::new();
-    for (group, rows) in groups {
+    for (group, rows) in groups_with_rows {
         row_count += rows.len();
         if row_count <= MAX_BROKER_ROWS {
             kept_groups.insert(group.name.clone());

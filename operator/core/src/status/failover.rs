@@ -54,10 +54,12 @@ pub(super) fn last_election(group: &ObservedBrokerGroup) -> Option<ElectionStatu
     })
 }
 
-/// The reason and message for `Degraded`, if a failover group misses a member and therefore has no
-/// master, rejects sends, or has only a single copy.
+/// Returns the reason and message for the condition `Degraded`, if a member of a failover group is
+/// missing and the group suffers from that: it has no master, rejects sends, or keeps only one copy
+/// of new messages.
 ///
-/// In a rolling restart, a member is expected to be away for a moment, so the group gets more time.
+/// A member counts as missing once the cluster has waited for its pod for a grace period. `waiting`
+/// lists the cluster's current waits.
 pub(super) fn degraded_reason(
     cluster: &ValidatedClusterSpec,
     group: &ObservedBrokerGroup,
@@ -68,8 +70,9 @@ pub(super) fn degraded_reason(
     let failover = group.failover.as_ref()?;
     let name = &group.name;
 
-    // The absence is expected in a rolling restart, while failover is being turned on or off, and
-    // until the controller has reported the group's state.
+    // The grace period is longer while members are expected to be absent: in a rolling restart,
+    // while failover is being turned on or off, and before the controller has reported the group's
+    // state.
     let is_absence_expected =
         in_rolling_restart || !cluster.failover.is_settled() || failover.state.is_none();
     let grace_seconds = if is_absence_expected {
@@ -92,15 +95,15 @@ pub(super) fn degraded_reason(
         let problem = match (&failover.problem, &failover.state) {
             (Some(problem), _) => problem.clone(),
             (None, Some(_)) => format!("start {missing_pod}, and a majority of the name servers"),
-            // The controller has not reported on the group. Other conditions say what is wrong with
-            // the pods.
+            // The controller has not reported on the group, so the cause is unknown. Other
+            // conditions of the cluster report what is wrong with the pods.
             (None, None) => return None,
         };
         return Some(("NoMaster", format!("{name} has no master: {problem}")));
     };
 
     // The group has a master. Right after an election, the other members need a moment to return to
-    // the in-sync set, so nothing is reported yet.
+    // the in-sync set. Report nothing during that time.
     let state = failover.state.as_ref()?;
     let is_settling = now.0.as_second() - state.election.time_ms / 1_000 < SETTLE_SECONDS;
     if is_settling {

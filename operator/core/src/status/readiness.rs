@@ -99,14 +99,15 @@ impl ReadinessInput<'_> {
             .filter(|refusal| refusal.reason != RefusalReason::RebuildRefused)
     }
 
-    /// The condition `Stalled`, if only the user can make the cluster ready.
+    /// Returns the condition `Stalled` if the cluster cannot become ready until the user acts.
     fn stalled(&self) -> Option<ConditionUpdate> {
         let stalled = |reason, message: &str| ConditionUpdate::new(STALLED, true, reason, message);
         let plan = self.plan;
         let cluster = &self.plan.cluster;
 
-        // A refused change stalls the cluster, unless the refusal may end by itself: the missing
-        // member of a quorum may come back, and a Secret may arrive within its grace period.
+        // A change that the operator refuses stalls the cluster. Two kinds of refusal do not,
+        // because they may end by themselves: a quorum at risk, whose missing member may come back,
+        // and a missing Secret, which may still arrive within its grace period.
         let blocking_refusal = self.refusals().find(|refusal| {
             refusal.reason != RefusalReason::QuorumAtRisk
                 && !is_in_grace_period(refusal.reason.as_str(), self.previous, self.now)
@@ -121,33 +122,34 @@ impl ReadinessInput<'_> {
         // A paused cluster is stalled if the operator would have something to do.
         if cluster.paused {
             let has_unapplied_spec = self.applied_spec_hash() != Some(&cluster.spec_hash);
-            let is_healthy_but_closed = || self.unhealthy_pods.is_empty() && self.is_closed();
+            let is_healthy_but_rejects_sends =
+                || self.unhealthy_pods.is_empty() && self.rejects_all_sends();
             let has_work = has_unapplied_spec
                 || !plan.outdated.is_empty()
                 || self.has_overdue_wait()
-                || is_healthy_but_closed();
+                || is_healthy_but_rejects_sends();
             let message = "the cluster does not match its spec, and the operator changes nothing until spec.paused is false";
             return has_work.then(|| stalled(PAUSED, message));
         }
 
-        // The removal of a broker group waits for the user.
+        // Scaling in is blocked: a broker group cannot be removed until the user acts.
         if let Some((scale_in::BLOCKED, message)) = self.scale_in_problem {
             return Some(stalled(scale_in::BLOCKED, message));
         }
 
-        // Everything is applied, but the spec itself leaves no master that accepts messages.
-        let is_done =
+        // The spec is fully applied, but the spec itself makes every master reject sends.
+        let is_fully_applied =
             self.unhealthy_pods.is_empty() && plan.is_converged() && plan.config_updates.is_empty();
         let message = "no master takes messages: all are fenced (spec.broker.fenced) or read-only (brokerPermission)";
         let broker = &cluster.broker;
-        let is_closed_by_spec =
+        let spec_forbids_sends =
             !broker.fenced.is_empty() || !allows_writes(broker.config.get(PERMISSION));
-        (is_done && is_closed_by_spec && self.is_closed())
+        (is_fully_applied && spec_forbids_sends && self.rejects_all_sends())
             .then(|| stalled(NO_WRITABLE_BROKER, message))
     }
 
     /// Whether no group accepts messages, other than because of hibernation or a migration.
-    fn is_closed(&self) -> bool {
+    fn rejects_all_sends(&self) -> bool {
         !self.plan.cluster.hibernated
             && !self.follows_source()
             && !self
@@ -246,7 +248,7 @@ impl ReadinessInput<'_> {
                 "Configuring",
                 "new configuration is being applied to running brokers",
             ))
-        } else if self.is_closed() {
+        } else if self.rejects_all_sends() {
             Some(not_ready(
                 NO_WRITABLE_BROKER,
                 "no master takes messages yet",

@@ -55,51 +55,54 @@ pub(super) fn round_up(messages: i64) -> i64 {
     messages.saturating_add(step - 1) / step * step
 }
 
-/// The reason and message for `Degraded`, if the removal takes too long or waits for the user.
-/// `row` is the new value of `status.scaleIn`.
+/// Returns the reason and message for the condition `Degraded` if the removal of a broker group
+/// takes too long or waits for the user. `scale_in_status` is the new value of `status.scaleIn`.
 pub(super) fn degraded_reason(
     plan: &ReconcilePlan,
-    row: Option<&ScaleInStatus>,
+    scale_in_status: Option<&ScaleInStatus>,
     now: &Time,
 ) -> Option<(&'static str, String)> {
     let scale_in = plan.scaling.scale_in.as_ref()?;
-    let row = row?;
+    let scale_in_status = scale_in_status?;
 
-    // The removal is refused until the user has applied the remedy.
+    // A refused removal is reported at once, because the user has to apply the remedy.
     if scale_in.is_refused
         && let Some(remedy) = &scale_in.remedy
     {
-        return Some((BLOCKED, format!("{}. Remedy: {remedy}", row.message)));
+        return Some((
+            BLOCKED,
+            format!("{}. Remedy: {remedy}", scale_in_status.message),
+        ));
     }
 
-    // Nobody reads the remaining messages.
-    let idle_seconds = now.0.as_second() - row.progressed.0.as_second();
+    // A backlog that no consumer reads is reported after `BLOCKED_AFTER_SECONDS` without progress.
+    let seconds_without_progress = now.0.as_second() - scale_in_status.progressed.0.as_second();
     let is_stuck = scale_in
         .backlog
         .as_ref()
         .is_some_and(ScaleInBlockingBacklog::is_stuck);
-    if is_stuck && idle_seconds >= BLOCKED_AFTER_SECONDS {
-        return Some((BLOCKED, format!("{}: {REMEDY}", row.message)));
+    if is_stuck && seconds_without_progress >= BLOCKED_AFTER_SECONDS {
+        return Some((BLOCKED, format!("{}: {REMEDY}", scale_in_status.message)));
     }
 
-    // Anything else is reported only after a long time without progress.
+    // Any other wait is reported only after `LONG_WAIT_SECONDS` without progress.
     let minutes = LONG_WAIT_SECONDS / 60;
-    (idle_seconds >= LONG_WAIT_SECONDS).then(|| {
+    (seconds_without_progress >= LONG_WAIT_SECONDS).then(|| {
         let remedy = scale_in
             .remedy
             .as_ref()
             .map(|remedy| format!(". Remedy: {remedy}"));
         let message = format!(
             "no progress for more than {minutes} minutes: {}{}",
-            row.message,
+            scale_in_status.message,
             remedy.unwrap_or_default()
         );
         (DEADLINE_EXCEEDED, message)
     })
 }
 
-/// Describes the current step of a removal, and what it waits for. The text contains no message
-/// counts, so that the status does not change with every message.
+/// Describes the current step in the removal of a broker group, and what that step waits for. The
+/// text contains no message counts, so that the status does not change with every consumed message.
 pub fn message(scale_in: &ScaleInProgress) -> String {
     let group = &scale_in.group;
     if scale_in.is_refused
@@ -108,13 +111,14 @@ pub fn message(scale_in: &ScaleInProgress) -> String {
         return format!("{group} is not removed: {why}");
     }
 
-    // A wait that the plan names takes precedence over the unread messages.
+    // If the plan states why the removal waits, report only that reason. Otherwise describe the
+    // backlog of unread messages.
     let reasons = match (&scale_in.waiting, &scale_in.backlog) {
         (Some(waiting), _) => vec![waiting.clone()],
-        (None, Some(left)) => backlog_reasons(left),
+        (None, Some(backlog)) => backlog_reasons(backlog),
         (None, None) => Vec::new(),
     };
-    let suffix = if reasons.is_empty() {
+    let waiting_suffix = if reasons.is_empty() {
         String::new()
     } else {
         format!("; waiting: {}", list(&reasons))
@@ -123,19 +127,20 @@ pub fn message(scale_in: &ScaleInProgress) -> String {
     match scale_in.step {
         ScaleInStep::MovingTopics => {
             format!(
-                "{group} will be removed, and its topics are created on the other groups{suffix}"
+                "{group} will be removed, and its topics are created on the other groups{waiting_suffix}"
             )
         }
         ScaleInStep::Draining => {
             format!(
-                "{group} takes no new messages and will be removed when its remaining messages are consumed{suffix}"
+                "{group} takes no new messages and will be removed when its remaining messages are consumed{waiting_suffix}"
             )
         }
         ScaleInStep::Removing => format!("{group} is being removed"),
     }
 }
 
-/// One sentence for each part of the backlog that holds up the removal.
+/// Returns one short sentence for each kind of unread message that delays the removal of a broker
+/// group.
 fn backlog_reasons(backlog: &ScaleInBlockingBacklog) -> Vec<String> {
     let unread = &backlog.0;
     let mut reasons = Vec::new();
@@ -147,6 +152,8 @@ fn backlog_reasons(backlog: &ScaleInBlockingBacklog) -> Vec<String> {
             group.group
         ));
     }
+
+    // `unread.topics` lists the topics that no consumer group reads.
     for topic in unread.topics.keys() {
         reasons.push(format!(
             "no consumer group reads the messages of topic {topic}"
@@ -154,18 +161,20 @@ fn backlog_reasons(backlog: &ScaleInBlockingBacklog) -> Vec<String> {
     }
 
     // The remaining reasons go away by themselves.
-    let online: Vec<String> = unread
+    let online_groups: Vec<String> = unread
         .groups
         .iter()
         .filter(|group| group.online)
         .map(|group| group.group.clone())
         .collect();
-    if !online.is_empty() {
-        reasons.push(format!("consumers are reading ({})", list(&online)));
+    if !online_groups.is_empty() {
+        reasons.push(format!("consumers are reading ({})", list(&online_groups)));
     }
     if unread.delayed > 0 {
         reasons.push("delayed messages are not due yet".to_owned());
     }
+
+    // Half messages belong to transactions that are neither committed nor rolled back.
     if unread.half > 0 {
         reasons.push("transactions are open".to_owned());
     }

@@ -42,8 +42,8 @@ impl LossEffect {
     }
 }
 
-/// The conditions `SurvivesNodeLoss` and `SurvivesZoneLoss`. Neither exists while no pod has a
-/// node.
+/// Returns the conditions `SurvivesNodeLoss` and `SurvivesZoneLoss`. Returns no conditions until at
+/// least one pod is scheduled on a node.
 pub(super) fn conditions(
     cluster: &ValidatedClusterSpec,
     status: &RocketClusterStatus,
@@ -59,9 +59,10 @@ pub(super) fn conditions(
         return Vec::new();
     }
 
-    // The loss of a zone can be predicted only if the zones of all nodes are known.
-    let before = previous.map_or(&[][..], |status| &status.conditions);
-    let to_condition = |update| condition(update, cluster.generation, before, now);
+    let old_conditions = previous.map_or(&[][..], |status| &status.conditions);
+    let to_condition = |update| condition(update, cluster.generation, old_conditions, now);
+
+    // The effect of losing a zone can be predicted only if the zones of all nodes are known.
     let node_without_zone = places()
         .filter(|place| place.zone.is_none())
         .find_map(|place| place.node.as_ref());
@@ -69,8 +70,9 @@ pub(super) fn conditions(
         let message = format!(
             "the zone of node {node} is unknown: it has no label topology.kubernetes.io/zone, or the operator may not read Nodes"
         );
-        let unknown = ConditionUpdate::new(SURVIVES_ZONE_LOSS, false, "ZoneUnknown", message);
-        unknown_condition(unknown, cluster.generation, before, now)
+        // `unknown_condition` sets the status to `Unknown`, so the `false` is ignored.
+        let update = ConditionUpdate::new(SURVIVES_ZONE_LOSS, false, "ZoneUnknown", message);
+        unknown_condition(update, cluster.generation, old_conditions, now)
     } else {
         let zones: BTreeSet<FailureDomain> = places()
             .filter_map(|place| place.zone.clone())
@@ -123,14 +125,16 @@ fn survival_condition(
     ConditionUpdate::new(kind, survives, worst.reason(), list(&sentences))
 }
 
-/// The worst effect of a loss, with a description; `None` if the loss has no effect.
+/// Returns the worst effect that the loss of a node or zone is predicted to have, with a
+/// description. Returns `None` if the loss has no effect.
 fn worst_effect(prediction: &LossPrediction) -> Option<(LossEffect, String)> {
     let groups = &prediction.groups;
     let first_group_where =
         |predicate: fn(&&BrokerGroupPrediction) -> bool| Some(&groups.iter().find(predicate)?.name);
 
     // Check the effects from worst to mildest.
-    Some(if first_group_where(|group| group.takes_sends).is_none() {
+    let no_group_takes_sends = groups.iter().all(|group| !group.takes_sends);
+    Some(if no_group_takes_sends {
         (LossEffect::SendsStop, "no group takes sends".to_owned())
     } else if prediction.name_servers == 0 {
         (
@@ -148,6 +152,7 @@ fn worst_effect(prediction: &LossPrediction) -> Option<(LossEffect, String)> {
             format!("{name} may lose its newest messages"),
         )
     } else {
+        // If every group still takes sends, the loss has no effect.
         let name = first_group_where(|group| !group.takes_sends)?;
         (
             LossEffect::OtherGroupsTakeSends,

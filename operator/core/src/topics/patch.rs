@@ -127,10 +127,12 @@ pub(super) struct TopicPatch {
 }
 
 impl TopicPatch {
-    /// The topic as a broker should have it, given its current configuration `before`.
+    /// Applies this patch to the topic `name`, and returns the configuration that a broker should
+    /// have. `before` is the topic's current configuration on that broker, or `None` for a new
+    /// topic.
     ///
-    /// `queues_in_use` is the number of queues up to the last one that has messages. If it is
-    /// unknown, no read queue is removed.
+    /// `queues_in_use` counts the queues from queue 0 up to the last queue that has messages. If
+    /// that number is unknown, no read queue is removed.
     fn apply(
         &self,
         name: &str,
@@ -145,10 +147,10 @@ impl TopicPatch {
             // When the topic shrinks, keep the read queues that may still have messages, so that
             // consumers can read them.
             let current_read_queues = before.map_or(0, |before| before.read_queue_nums);
-            topic.read_queue_nums = queues_in_use
+            let read_queues_to_keep = queues_in_use
                 .unwrap_or(current_read_queues)
-                .min(current_read_queues)
-                .max(queues);
+                .min(current_read_queues);
+            topic.read_queue_nums = read_queues_to_keep.max(queues);
             topic.write_queue_nums = queues;
         }
 

@@ -36,49 +36,59 @@ pub fn place_ordered_topics(
     }
 }
 
-/// Decides on which groups one topic belongs, if the topic is ordered. The result is recorded in
-/// `placements`, and marked in each of the `brokers`.
+/// Decides on which broker groups an ordered topic belongs. Does nothing for a topic that is not
+/// ordered. The result is stored in `placements`, and in the `placed_topics` or `excluded_topics`
+/// of each of the `brokers`.
 ///
-/// `may_move` says whether the user accepts that the topic's keys move to other queues.
+/// `is_rebalanced` says that the user has asked to rebalance the topic, and so accepts that its
+/// message keys move to other queues.
 fn place_topic(
     placements: &mut TopicPlacements,
-    owner: &DesiredMetadata,
+    declaration: &DesiredMetadata,
     brokers: &mut [BrokerGroupMetadata],
-    may_move: bool,
+    is_rebalanced: bool,
 ) {
-    let name = owner.name.as_str();
+    let name = declaration.name.as_str();
     let entries = Vec::from_iter(brokers.iter().filter_map(|broker| broker.row(name)));
-    let recorded = placements.remove(name);
+    let recorded_groups = placements.remove(name);
 
-    // Producers may have mapped keys to queues if a group has the topic as an ordered one, or if
-    // it is recorded and all groups have lost it.
-    let has_mapped_keys =
-        entries.iter().copied().any(is_ordered) || (entries.is_empty() && recorded.is_some());
-    let will_be_ordered = || is_ordered(&owner.patch.apply(name, entries.first().copied(), None));
+    // Producers may already have mapped message keys to the topic's queues in two cases. Either a
+    // group has the topic as an ordered topic, or the topic has a recorded placement but all groups
+    // have lost the topic.
+    let has_mapped_keys = entries.iter().copied().any(is_ordered)
+        || (entries.is_empty() && recorded_groups.is_some());
+    let will_be_ordered = || {
+        is_ordered(
+            &declaration
+                .patch
+                .apply(name, entries.first().copied(), None),
+        )
+    };
     if !has_mapped_keys && !will_be_ordered() {
         return;
     }
 
-    // A new or rebalanced topic goes to all groups, but only when all of them answer. A new topic
-    // also waits until the list of groups is up to date, because it cannot spread later.
-    let is_new = !has_mapped_keys && recorded.is_none();
-    let goes_to_all_groups = may_move || is_new;
+    // A new or rebalanced topic goes to all groups, but only when all groups answer. A new topic
+    // also waits until the list of groups is up to date, because the topic cannot be extended to
+    // further groups later.
+    let is_new = !has_mapped_keys && recorded_groups.is_none();
+    let goes_to_all_groups = is_rebalanced || is_new;
     let all_answer = brokers.iter().all(|broker| broker.table.is_ok());
     let is_placed_everywhere_now =
-        goes_to_all_groups && all_answer && (may_move || !is_group_list_outdated(brokers));
+        goes_to_all_groups && all_answer && (is_rebalanced || !is_group_list_outdated(brokers));
 
-    // Add the groups that have the topic or are to get it now. A rebalanced topic gives up the
-    // groups that are being removed.
-    let mut topic_groups = recorded.unwrap_or_default();
+    // Update `topic_groups`: add each group that has the topic or gets it now. If the topic is
+    // rebalanced, drop the groups that are being removed from the cluster.
+    let mut topic_groups = recorded_groups.unwrap_or_default();
     for broker in brokers {
-        if may_move && broker.is_leaving {
+        if is_rebalanced && broker.is_leaving {
             topic_groups.remove(&broker.name);
         } else if broker.row(name).is_some() || (is_placed_everywhere_now && !broker.is_leaving) {
             topic_groups.insert(broker.name.clone());
         }
 
-        // If the topic is yet to go to all groups, a group without it is neither placed nor
-        // excluded.
+        // Mark the topic as placed on this group or as excluded from it. A topic that is still
+        // waiting to go to all groups gets neither mark on a group that lacks it.
         if topic_groups.contains(&broker.name) {
             broker.placed_topics.insert(name.to_owned());
         } else if !goes_to_all_groups {

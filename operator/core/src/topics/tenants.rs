@@ -92,7 +92,7 @@ impl<'a> Tenants<'a> {
     }
 
     /// The tenant of this namespace, if `name` begins with its prefix.
-    fn with_name(&self, namespace: &str, name: &str) -> Option<&'a TenantSpec> {
+    fn tenant_owning_name(&self, namespace: &str, name: &str) -> Option<&'a TenantSpec> {
         let tenant = self.0.get(namespace).copied();
         tenant.filter(|tenant| name.starts_with(&tenant.prefix))
     }
@@ -108,7 +108,7 @@ impl<'a> Tenants<'a> {
         notes: &mut BTreeSet<String>,
     ) {
         claims.retain(|name, claim| {
-            let is_granted = self.with_name(&claim.namespace, name).is_some();
+            let is_granted = self.tenant_owning_name(&claim.namespace, name).is_some();
             if !is_granted && kind != MetadataResourceKind::User {
                 notes.remove(name);
             }
@@ -116,21 +116,26 @@ impl<'a> Tenants<'a> {
         });
     }
 
-    /// Reduces the objects of tenants to what is allowed, and claims their names.
+    /// Restricts each tenant's objects to what the tenant is allowed, and records the objects'
+    /// names in `claims`. A claim makes a name count against its tenant's quota.
     ///
-    /// Objects that are rejected entirely are removed from `objects` and returned, each with its
-    /// problem. `claims` must be all claims of this kind.
+    /// Objects that are rejected entirely are removed from `objects` and returned, with their
+    /// `problem` set. `claims` must hold all existing claims for resources of this `kind`.
     pub fn admit(
         &self,
         kind: MetadataResourceKind,
         objects: &mut Vec<DesiredMetadata>,
         claims: &mut TenantClaims,
     ) -> Vec<DesiredMetadata> {
-        // Reject the names that do not belong to the object's namespace.
-        let is_foreign = |object: &mut DesiredMetadata| {
-            object.is_tenant && self.with_name(&object.namespace, &object.name).is_none()
+        // Reject an object if its namespace is not a tenant, or if its name lacks the tenant's
+        // prefix.
+        let has_forbidden_name = |object: &mut DesiredMetadata| {
+            object.is_tenant
+                && self
+                    .tenant_owning_name(&object.namespace, &object.name)
+                    .is_none()
         };
-        let mut rejected = Vec::from_iter(objects.extract_if(.., is_foreign));
+        let mut rejected = Vec::from_iter(objects.extract_if(.., has_forbidden_name));
         for object in &mut rejected {
             let message = match self.0.get(&*object.namespace) {
                 Some(TenantSpec { prefix, .. }) => format!(
@@ -151,14 +156,15 @@ impl<'a> Tenants<'a> {
             .collect();
         let quota_errors = self.claim(kind, objects, claims);
 
-        // Reduce each object to what its tenant may have.
+        // Restrict each object to what its tenant is allowed.
         for object in objects.iter_mut().filter(|object| object.is_tenant) {
             object.has_new_claim = !claimed_before.contains(&object.name);
             if let Some(tenant) = self.0.get(&*object.namespace) {
                 confine(object, tenant);
             }
 
-            // A topic that exceeds the quota keeps the number of queues that it has claimed before.
+            // A topic that asks for more queues than the quota allows keeps the number of queues in
+            // its existing claim.
             if let Some(message) = quota_errors.get(&object.name) {
                 object.problem = Some(MetadataProblem::QuotaExceeded(message.clone()));
                 if let MetadataPatch::Topic(patch) = &mut object.patch {
@@ -167,28 +173,31 @@ impl<'a> Tenants<'a> {
             }
         }
 
-        // An object that exceeds the quota is rejected entirely, unless its name was claimed
-        // before.
+        // Reject the objects that exceed the quota and have no existing claim.
         rejected.extend(objects.extract_if(.., |object| {
             quota_errors.contains_key(&object.name) && !claims.contains_key(&object.name)
         }));
         rejected
     }
 
-    /// Claims names and queues, for the oldest objects first. Returns the names for which the quota
-    /// has no room, each with a status message.
+    /// Records in `claims` the names and queues that the tenants' objects need, as far as the
+    /// quotas allow. Older objects are served first. Returns the names for which the quota has no
+    /// room, each with a status message.
     fn claim(
         &self,
         kind: MetadataResourceKind,
         objects: &[DesiredMetadata],
         claims: &mut TenantClaims,
     ) -> BTreeMap<String, String> {
-        // Only tenants need claims. If an object in the cluster's own namespace owns a name, a
-        // tenant loses its claim to that name.
+        // Several objects may declare the same name, but only one of them owns the name. Only
+        // owners that belong to tenants need claims. If the owner is in the cluster's own
+        // namespace, remove any tenant's claim to the name.
         let mut owners = Vec::from_iter(owners(objects).into_values());
         for owner in owners.extract_if(.., |owner| !owner.is_tenant) {
             claims.remove(&owner.name);
         }
+
+        // A placeholder stands for an unreadable object, and claims nothing.
         owners.retain(|owner| !owner.is_placeholder);
         owners.sort_by_key(|owner| owner.rank());
 
@@ -202,14 +211,15 @@ impl<'a> Tenants<'a> {
             usage.queues = usage.queues.saturating_add(claim.queues);
         }
 
-        // Add or raise each owner's claim, if its tenant's quota has room.
-        let mut exceeded = BTreeMap::new();
+        // Create each owner's claim, or add queues to its existing claim, if the tenant's quota has
+        // room.
+        let mut quota_errors = BTreeMap::new();
         for owner in owners {
             let quota = &self.0[&*owner.namespace].quota;
             let claimed_queues = claims.get(&owner.name).map(|claim| claim.queues);
             let (max_names, required_queues) = match kind {
-                // A claim never shrinks here, because the brokers may still have the queues. Only
-                // `count_queues` lowers it.
+                // A claim never shrinks here, because the brokers may still have the claimed
+                // queues. Only `count_queues` lowers a claim.
                 MetadataResourceKind::Topic => (
                     quota.topics,
                     owner
@@ -237,7 +247,7 @@ impl<'a> Tenants<'a> {
             if let Some(limit) = exceeded_limit {
                 let message =
                     format!("spec.tenants of the RocketCluster lets this namespace have {limit}");
-                exceeded.insert(owner.name.clone(), message);
+                quota_errors.insert(owner.name.clone(), message);
                 continue;
             }
 
@@ -253,7 +263,7 @@ impl<'a> Tenants<'a> {
             );
         }
 
-        exceeded
+        quota_errors
     }
 }
 
@@ -350,8 +360,8 @@ fn confine_consumer_group(group: &mut ConsumerGroupPatch, prefix: &str) -> Vec<S
     violations
 }
 
-/// Removes the privileges that a tenant's user may not have, and returns a sentence for each. Also
-/// caps the user's quota at the tenant's limits.
+/// Removes the privileges that a tenant's user may not have, and caps the user's quota at the
+/// tenant's limits. Returns a status message for each violation.
 fn confine_user(user: &mut UserPatch, tenant: &TenantSpec) -> Vec<String> {
     let prefix = &tenant.prefix;
     let mut violations = Vec::new();
@@ -362,8 +372,9 @@ fn confine_user(user: &mut UserPatch, tenant: &TenantSpec) -> Vec<String> {
     }
 
     let permissions = user.permissions.get_or_insert_default();
-    // Drop the permission on the tools' consumer group, because all tenants would share its retry
-    // topic. The operator adds this permission by itself, so it is no violation.
+    // Drop the permission on the consumer group of the admin tools, because all tenants would share
+    // that group's retry topic. This is not reported as a violation, because the permission was
+    // added by the operator and not by the tenant.
     permissions.retain(|entry| entry.resource.strip_prefix("Group:") != Some(TOOLS_GROUP));
     for entry in permissions.extract_if(.., |entry| !is_allowed(entry, prefix)) {
         violations.push(format!(
@@ -372,11 +383,11 @@ fn confine_user(user: &mut UserPatch, tenant: &TenantSpec) -> Vec<String> {
         ));
     }
 
-    // Each limit of the tenant applies, unless the user has a lower one.
+    // Set each limit of the user to the tenant's limit, unless the user's own limit is lower.
     let tenant_quota = tenant.quota.per_user.iter().map(Quota::from);
     let mut quota = user.quota.unwrap_or_default();
-    for (kind, limit) in tenant_quota.flat_map(Quota::limits) {
-        let capped = quota.get(kind).unwrap_or(limit).min(limit);
+    for (kind, tenant_limit) in tenant_quota.flat_map(Quota::limits) {
+        let capped = quota.get(kind).unwrap_or(tenant_limit).min(tenant_limit);
         quota = quota.with(kind, capped.get());
     }
     user.quota = Some(quota);
@@ -411,55 +422,58 @@ pub fn accounts_to_check(users: &[DesiredMetadata]) -> impl Iterator<Item = Stri
         .flat_map(|user| accounts::predecessors(&user.name).chain(accounts::successors(&user.name)))
 }
 
-/// Keeps a tenant from taking over an existing account.
+/// Keeps a tenant from taking over a user that already exists in the brokers.
 ///
-/// A user's new claim is withdrawn if the brokers already have accounts of that user, unless the
-/// object knows the password of the latest one. The user then gets a problem for its status.
+/// A user can have several accounts, because each password renewal creates a new account. `users`
+/// has one entry per account. Only accounts whose user name was newly claimed are checked.
 ///
-/// `users` has an entry for each account, with its name and its password, if that is known. Returns
-/// the user names whose accounts must not be touched.
+/// If the brokers already have accounts of such a user, the tenant must know the password of the
+/// latest account. Otherwise the user is refused: its claim is removed from `claims`, and its
+/// entries get a `problem`.
+///
+/// Returns the names of the refused users, whose accounts must not be touched.
 pub fn check_new_users(
     users: &mut [DesiredMetadata],
     brokers: &[BrokerGroupMetadata],
     claims: &mut TenantClaims,
 ) -> BTreeSet<String> {
-    let user_name_of = |user: &DesiredMetadata| accounts::split(&user.name).0.to_owned();
+    let user_name_of = |account: &DesiredMetadata| accounts::split(&account.name).0.to_owned();
 
-    // Every new claim is refused until its account has passed the check.
-    let mut refused: BTreeSet<String> = users
+    // Each newly claimed user counts as refused until one of its accounts passes the check.
+    let mut refused_user_names: BTreeSet<String> = users
         .iter()
-        .filter(|user| user.has_new_claim)
+        .filter(|account| account.has_new_claim)
         .map(user_name_of)
         .collect();
 
     // Take the password out of the patch, and put it back only if the check passes. Without a
     // password, no account is created or overwritten.
-    for user in users.iter_mut().filter(|user| user.has_new_claim) {
-        let MetadataPatch::User(patch) = &mut user.patch else {
+    for account in users.iter_mut().filter(|account| account.has_new_claim) {
+        let MetadataPatch::User(patch) = &mut account.patch else {
             continue;
         };
         let Some(password) = patch.password.take() else {
             continue;
         };
-        match check_account(&user.name, &password, brokers) {
+        match check_account(&account.name, &password, brokers) {
             Ok(()) => {
                 patch.password = Some(password);
-                refused.remove(&user_name_of(user));
+                refused_user_names.remove(&user_name_of(account));
             }
-            Err(problem) => user.problem = Some(problem),
+            Err(problem) => account.problem = Some(problem),
         }
     }
 
-    // Give the remaining accounts of a refused user a problem too. This covers the previous account
-    // of an overlap, which was skipped above because it has no password to check.
-    for user in users.iter_mut().filter(|user| user.has_new_claim) {
-        if user.problem.is_none() && refused.contains(&user_name_of(user)) {
-            user.problem = Some(name_taken(&user.name));
+    // Give all accounts of a refused user a problem. During a password renewal, the user's previous
+    // account has no password in its patch, so the loop above has skipped that account.
+    for account in users.iter_mut().filter(|account| account.has_new_claim) {
+        if account.problem.is_none() && refused_user_names.contains(&user_name_of(account)) {
+            account.problem = Some(name_taken(&account.name));
         }
     }
 
-    claims.retain(|name, _| !refused.contains(name));
-    refused
+    claims.retain(|name, _| !refused_user_names.contains(name));
+    refused_user_names
 }
 
 /// Checks that an account is the latest one of its user, and is either unused or has this password.

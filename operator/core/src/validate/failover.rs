@@ -100,8 +100,13 @@ impl FailoverSettings {
     }
 }
 
-/// Checks that the mode, the number of name servers and the configuration allow failover.
-pub(super) fn check(spec: &RocketClusterSpec, name_servers: i32, problems: &mut SpecFieldErrors) {
+/// If the spec asks for failover, checks that the mode, the number of name servers and the
+/// configuration allow it. Adds each violation to `problems`.
+pub(super) fn check(
+    spec: &RocketClusterSpec,
+    name_server_count: i32,
+    problems: &mut SpecFieldErrors,
+) {
     const PATH: &str = "spec.broker.failover";
     let Some(failover) = &spec.broker.failover else {
         return;
@@ -125,14 +130,15 @@ pub(super) fn check(spec: &RocketClusterSpec, name_servers: i32, problems: &mut 
         ),
     }
 
-    if !CONTROLLER_COUNTS.contains(&name_servers) {
+    if !CONTROLLER_COUNTS.contains(&name_server_count) {
         problems.add(
             "spec.nameServer.replicas",
-            format!("with {PATH} a majority of the name servers elects the masters, and it must survive the loss of one: set 3 or 5, not {name_servers}"),
+            format!("with {PATH} a majority of the name servers elects the masters, and it must survive the loss of one: set 3 or 5, not {name_server_count}"),
         );
     }
 
-    // Failover sets these keys, so the user may not.
+    // Failover sets some configuration keys itself. Report each of these keys that the user has
+    // set.
     problems.owned_keys(
         "spec.broker.config",
         &spec.broker.config,

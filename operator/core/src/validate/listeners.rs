@@ -4,11 +4,11 @@ use super::SpecFieldErrors;
 use crate::api::{ListenerSpec, PORTS_PER_BROKER, RocketClusterSpec};
 use crate::names;
 
-/// Checks the listeners, and returns them in the order of their names, so that reordering them in
-/// the spec restarts no pod.
+/// Checks the listeners of `spec`, and adds any errors to `problems`. Returns the listeners sorted
+/// by name, so that reordering them in the spec restarts no pod.
 ///
-/// `last_group` is the highest group number and `replicas` the size of a group. Together they
-/// determine how many ports a listener needs.
+/// `last_group` is the number of the last broker group, and `replicas` is the number of brokers in
+/// a group. Together they determine how many ports a listener needs.
 pub(super) fn check(
     cluster: &str,
     spec: &RocketClusterSpec,
@@ -26,10 +26,10 @@ pub(super) fn check(
             problems.add(format!("spec.listeners[{index}].{field}"), sentence);
         };
 
-        if spec.listeners[..index]
+        let is_duplicate_name = spec.listeners[..index]
             .iter()
-            .any(|other| other.name == listener.name)
-        {
+            .any(|earlier| earlier.name == listener.name);
+        if is_duplicate_name {
             reject(
                 "name",
                 format!("there is another listener {}", listener.name),
@@ -47,14 +47,17 @@ pub(super) fn check(
 
         for broker in &listener.brokers {
             let pod = &broker.pod;
+
+            // A name is valid if building a pod name from its group number and ordinal gives the
+            // same name.
             let is_broker_pod = names::group_of(pod)
                 .zip(names::ordinal_of(pod))
                 .is_some_and(|(group, ordinal)| names::broker_pod(cluster, group, ordinal) == *pod);
             if !is_broker_pod {
-                let first = names::broker_pod(cluster, 0, 0);
+                let first_pod = names::broker_pod(cluster, 0, 0);
                 reject(
                     "brokers",
-                    format!("\"{pod}\" is not a broker pod; they are named {first} and so on"),
+                    format!("\"{pod}\" is not a broker pod; they are named {first_pod} and so on"),
                 );
             }
         }
@@ -67,9 +70,10 @@ pub(super) fn check(
     sorted
 }
 
-/// Checks that the ports from `firstPort` on have room for all brokers, and do not include the gRPC
-/// bootstrap port. The name servers use `firstPort`, and each group gets the next `portsPerGroup`
-/// ports.
+/// Checks the port range of a listener. The name servers use `firstPort`. After that port, each
+/// broker group gets a block of `portsPerGroup` ports. A block must have room for `replicas`
+/// brokers, and the block of group `last_group` must end at a valid port. The gRPC bootstrap port
+/// must lie outside the whole range.
 ///
 /// Calls `reject` with the field and the message of each error.
 fn check_ports(

@@ -23,8 +23,9 @@ pub(crate) fn default_limit_mib(config: &BTreeMap<String, String>) -> u64 {
     (budget.max(ring) * LIMIT_PER_BUDGET).max(MIN_DEFAULT_LIMIT_MIB)
 }
 
-/// Rejects a memory limit that has no room for the reserved memory. Such a broker would start, and
-/// be killed only under load, when no rollback helps.
+/// Rejects a memory limit that does not exceed the memory which `config` reserves
+/// (`memoryBudgetBytes` plus `tailRingBytes`). A broker with such a limit would start normally. It
+/// would run out of memory only later, under load, when a rollback no longer helps.
 pub(super) fn check(
     broker: &BrokerSpec,
     config: &BTreeMap<String, String>,
@@ -32,8 +33,9 @@ pub(super) fn check(
 ) {
     let reserved: u64 = reserved_mib(config).iter().sum();
 
-    // The memory limit of each pool that has one, with the path that sets it. Pools without their
-    // own resources all yield `spec.broker`, and the map below removes these duplicates.
+    // Collect each pool's memory limit, with the path in the spec that sets the limit. All pools
+    // without their own resources yield the same path, `spec.broker`. Collecting into a `BTreeMap`
+    // below removes these duplicates.
     let limits = broker
         .pools_or_default()
         .into_iter()
@@ -47,9 +49,9 @@ pub(super) fn check(
         });
 
     for (path, limit) in BTreeMap::from_iter(limits) {
-        // A limit must exceed the reserved bytes. Kubernetes treats 0 as no limit, so 0 is allowed.
-        let too_small_bytes = 1..=u128::from(reserved) << 20;
-        if size_bytes(&limit).is_some_and(|bytes| too_small_bytes.contains(&bytes)) {
+        // Kubernetes treats a limit of 0 as no limit, so 0 is allowed.
+        let reserved_bytes = u128::from(reserved) << 20;
+        if size_bytes(&limit).is_some_and(|bytes| bytes != 0 && bytes <= reserved_bytes) {
             problems.add(
                 format!("{path}.resources.limits.memory"),
                 format!(

@@ -101,7 +101,8 @@ fn check_names(
     names
 }
 
-/// Checks `spec.broker.names`, and that nothing in the spec conflicts with a migration.
+/// Validates `spec.broker.names`. If the spec has a migration, also checks that no other setting
+/// conflicts with the migration.
 pub(super) fn check(
     spec: &RocketClusterSpec,
     groups: &BTreeSet<i32>,
@@ -126,7 +127,8 @@ pub(super) fn check(
         );
     }
 
-    // These features do not work while the old brokers are part of the groups.
+    // During a migration, the brokers of the old cluster are still part of the broker groups. The
+    // following features do not work together with these old brokers.
     let restores_when_empty = broker
         .backup
         .as_ref()

@@ -115,9 +115,11 @@ fn scaled_groups(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> i32
     groups.clamp(1, MAX_GROUPS)
 }
 
-/// Checks the pools, and assigns each broker group to its pool.
+/// Validates the broker pools, adds any errors to `problems`, and assigns each broker group to its
+/// pool.
 pub(super) fn check(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> PoolLayout {
     let broker = &cluster.spec.broker;
+    // A pool without a `groups` count of its own gets this count, from `spec.broker.groups`.
     let scaled_count = scaled_groups(cluster, problems);
 
     let mut layout = PoolLayout::default();
@@ -133,29 +135,30 @@ pub(super) fn check(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> 
             check_size(&format!("{path}.storage"), size, problems);
         }
         if pool_spec.pod.affinity.is_some() && broker.pod.anti_affinity != AntiAffinity::default() {
-            let sentence = "affinity replaces spec.broker.pod.antiAffinity: set only one of them";
-            problems.add(format!("{path}.pod"), sentence);
+            let message = "affinity replaces spec.broker.pod.antiAffinity: set only one of them";
+            problems.add(format!("{path}.pod"), message);
         }
 
         // The pool's group numbers must be in range, and must not overlap with those of an earlier
         // pool.
-        let numbers = pool_spec.numbers(scaled_count);
-        if numbers.start < 0 || numbers.end > MAX_GROUPS {
-            let sentence = format!("the numbers of broker groups are 0 to {}", MAX_GROUPS - 1);
-            problems.add(path, sentence);
+        let group_numbers = pool_spec.numbers(scaled_count);
+        if group_numbers.start < 0 || group_numbers.end > MAX_GROUPS {
+            let message = format!("the numbers of broker groups are 0 to {}", MAX_GROUPS - 1);
+            problems.add(path, message);
             continue;
         }
-        if let Some((group, other)) = numbers.clone().find_map(|n| groups.get_key_value(&n)) {
-            let sentence = format!(
+        if let Some((group, other)) = group_numbers.clone().find_map(|n| groups.get_key_value(&n)) {
+            let message = format!(
                 "broker group {group} already belongs to the pool {}",
                 other.name
             );
-            problems.add(path, sentence);
+            problems.add(path, message);
         }
 
-        // The pool without a count of its own is the one that `spec.broker.groups` scales.
+        // Remember which groups `spec.broker.groups` scales: those of the pool without a count of
+        // its own.
         if pool_spec.groups.is_none() {
-            layout.scaled_groups = Some(numbers.clone());
+            layout.scaled_groups = Some(group_numbers.clone());
         }
 
         let pool = Arc::new(BrokerPool {
@@ -171,7 +174,7 @@ pub(super) fn check(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> 
                 placement: pool_spec.pod,
             },
         });
-        groups.extend(numbers.map(|group| (group, Arc::clone(&pool))));
+        groups.extend(group_numbers.map(|group| (group, Arc::clone(&pool))));
         pools.push(pool);
     }
 

@@ -65,10 +65,11 @@ impl ValidatedTlsSpec {
 }
 
 impl SecuritySettings {
-    /// The settings as JSON, to compute a fingerprint from. Fingerprints are stored, so the JSON
-    /// keys must never change.
+    /// Returns the settings as JSON, from which a fingerprint is computed. Fingerprints are stored,
+    /// so the JSON keys must never change, even where they differ from the field names.
     ///
-    /// The patterns have no `..`, so that a new field does not compile until it has a key here.
+    /// The structs are destructured without `..`, so that adding a field causes a compile error
+    /// here. The new field then needs a JSON key.
     pub(crate) fn fingerprint_fields(&self) -> Value {
         let Self {
             authentication,

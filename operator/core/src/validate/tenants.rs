@@ -7,31 +7,36 @@ use kube::ResourceExt as _;
 use crate::api::{RocketCluster, TenantSpec};
 use crate::names::internal_username;
 
-/// The invalid entries of `spec.tenants`, by their index, each with the reason. An entry is invalid
-/// if it names the cluster's own namespace, if its prefix covers a name that the cluster uses, or
-/// if it overlaps with another entry.
+/// Returns the index of each invalid entry of `spec.tenants`, with the reason. An entry is invalid
+/// if:
+///
+/// - it names the cluster's own namespace,
+/// - a name that the cluster uses starts with the entry's prefix, or
+/// - its namespace or prefix overlaps with that of another entry.
 pub(crate) fn conflicts(cluster: &RocketCluster) -> BTreeMap<usize, String> {
     let spec = &cluster.spec;
     let tenants = &cluster.spec.tenants;
 
-    // Names that no prefix may cover. Brokers have topics named after the cluster and after each
-    // broker group. A prefix ends with a hyphen, so one numbered group name and one numbered name
-    // of the internal user stand for all the others.
-    let reserved = [
+    // The names that must not start with a tenant's prefix: the cluster and the broker groups,
+    // because brokers have topics with these names, and the internal user.
+    //
+    // Group names and user names end in `-NUMBER`, and a tenant's prefix ends with a hyphen. The
+    // number therefore does not affect the match, and one example of each name is enough.
+    let reserved_names = [
         spec.cluster_name.clone().unwrap_or(cluster.name_any()),
         format!("{}-0", spec.broker.name_prefix),
         internal_username(2),
     ];
 
-    let conflict = |index: usize, tenant: &TenantSpec| {
+    let find_conflict = |index: usize, tenant: &TenantSpec| {
         let prefix = &tenant.prefix;
         let namespace = &tenant.namespace;
         if cluster.metadata.namespace.as_ref() == Some(namespace) {
             return Some(format!("{namespace} is the cluster's own namespace"));
         }
 
-        let mut cluster_names = reserved.iter().chain(&spec.broker.names);
-        if let Some(name) = cluster_names.find(|name| name.starts_with(prefix)) {
+        let mut names_in_use = reserved_names.iter().chain(&spec.broker.names);
+        if let Some(name) = names_in_use.find(|name| name.starts_with(prefix)) {
             return Some(format!(
                 "the prefix {prefix} covers {name}, which the cluster uses itself"
             ));
@@ -51,6 +56,6 @@ pub(crate) fn conflicts(cluster: &RocketCluster) -> BTreeMap<usize, String> {
     tenants
         .iter()
         .enumerate()
-        .filter_map(|(index, tenant)| Some((index, conflict(index, tenant)?)))
+        .filter_map(|(index, tenant)| Some((index, find_conflict(index, tenant)?)))
         .collect()
 }

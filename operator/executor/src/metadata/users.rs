@@ -15,9 +15,10 @@ pub(super) async fn read(
     broker: &str,
     names: &BTreeSet<String>,
 ) -> Result<BrokerMetadataTable> {
-    // Users and permissions are listed separately. The empty filters list all of them.
+    // Users and permissions are listed by separate requests.
+    let no_filter = "";
     let mut table = BrokerMetadataTable::new();
-    for info in admin.users(broker, "").await? {
+    for info in admin.users(broker, no_filter).await? {
         if names.contains(&info.username) {
             let user = UserAccount {
                 info,
@@ -31,15 +32,15 @@ pub(super) async fn read(
     }
 
     // Add each ACL to the user that it names as its subject (`User:name`).
-    for acl in admin.acls(broker, "", "").await? {
+    for acl in admin.acls(broker, no_filter, no_filter).await? {
         let subject = acl.subject.as_deref().unwrap_or_default();
         let name = subject.strip_prefix(SUBJECT_PREFIX).unwrap_or(subject);
         let Some(BrokerMetadataEntry::User(user)) = table.get_mut(name) else {
             continue;
         };
 
-        // The operator manages only custom policies. Of a default policy it needs to know only that
-        // there is one, in order to delete it.
+        // The operator manages only custom policies, and deletes default policies. So for a default
+        // policy, record only that it exists.
         for policy in acl.policies {
             if policy.policy_type.as_deref() == Some("Default") {
                 user.has_default_policy |= !policy.entries.is_empty();
@@ -88,21 +89,24 @@ pub(super) async fn write(
     refusal.map_or(Ok(()), Err)
 }
 
-/// Grants a user's new permissions, and then revokes the obsolete ones. If the broker refuses the
-/// grant, that error is stored in `refusal`, unless `refusal` already holds an earlier one.
+/// Changes a user's permissions from those of `before` to those of `after`: first grants the new
+/// permissions, and then revokes the obsolete ones. `before` is `None` for a new user.
+///
+/// If the broker refuses the grant, the function continues. It stores the error in `first_refusal`,
+/// unless an earlier error is already there.
 async fn write_permissions(
     admin: &AdminClient,
     broker: &str,
     before: Option<&UserAccount>,
     after: &UserAccount,
-    refusal: &mut Option<AdminError>,
+    first_refusal: &mut Option<AdminError>,
 ) -> Result<()> {
     let subject = format!("{SUBJECT_PREFIX}{}", after.info.username);
     let new_entries = &after.permissions;
     let mut old_entries = before.map_or(&[][..], |before| &before.permissions);
 
-    // A default policy can only be deleted together with all other permissions of the user. All new
-    // entries then have to be granted again.
+    // The only way to delete a user's default policy is to revoke all permissions of the user.
+    // After that, no old entry is left, so all desired entries are granted below.
     if before.is_some_and(|before| before.has_default_policy) && !after.has_default_policy {
         admin.revoke(broker, &subject, None).await?;
         old_entries = &[];
@@ -123,24 +127,25 @@ async fn write_permissions(
                 policy_type: None,
             }],
         };
-        is_granted = !is_refused(admin.grant(broker, &acl).await, refusal)?;
+        is_granted = !is_refused(admin.grant(broker, &acl).await, first_refusal)?;
     }
 
-    // Revoke the obsolete entries. A revocation names only a resource, so after a successful grant
-    // it must spare every resource that has a new entry.
-    for entry in old_entries {
+    // Revoke the obsolete entries. A revocation deletes whichever entry a resource has now. So
+    // after a successful grant, skip every resource that has a new entry.
+    for old_entry in old_entries {
         let is_kept = if is_granted {
             new_entries
                 .iter()
-                .any(|other| other.resource == entry.resource)
+                .any(|new_entry| new_entry.resource == old_entry.resource)
         } else {
-            // The grant was refused, so the broker still has the old entries. Keep the unchanged
-            // ones. Keep denials too, because a refused entry may have been meant to replace one.
-            new_entries.contains(entry) || entry.decision == "Deny"
+            // The grant was refused, so the broker still has the old entries. Keep those that are
+            // still desired. Also keep every "Deny" entry, because its replacement may be among the
+            // refused entries.
+            new_entries.contains(old_entry) || old_entry.decision == "Deny"
         };
         if !is_kept {
             admin
-                .revoke(broker, &subject, Some(&entry.resource))
+                .revoke(broker, &subject, Some(&old_entry.resource))
                 .await?;
         }
     }

@@ -125,19 +125,20 @@ pub async fn reconcile(
 /// progress to the status. A completed backup only waits until it expires.
 async fn reconcile_backup(
     backup: &RocketBackup,
-    shared: &BackupReconcileContext,
+    backup_context: &BackupReconcileContext,
 ) -> Result<Action, Error> {
     if backup.metadata.deletion_timestamp.is_some() {
         return Ok(Action::await_change());
     }
 
-    let context = &shared.context;
+    let context = &backup_context.context;
     let old_status = backup.status.clone().unwrap_or_default();
     if old_status.phase == Some(BackupPhase::Completed) {
         return expire(context, backup, &old_status).await;
     }
 
-    // Find the pod to back up in each group. If that is not possible yet, say why in the status.
+    // Find the pod to back up in each group. If the cluster cannot be backed up yet, write the
+    // reason to the status.
     let namespace = backup.namespace().unwrap_or_default();
     let clusters: Api<DeserializeGuard<RocketCluster>> =
         Api::namespaced(context.client.clone(), &namespace);
@@ -157,13 +158,14 @@ async fn reconcile_backup(
 
     // The first request to a sidecar starts its backup, and later ones return the progress.
     let polls = futures::stream::iter(targets)
-        .map(|target| poll_group(shared, backup, &namespace, &old_status, target));
+        .map(|target| poll_group(backup_context, backup, &namespace, &old_status, target));
     let results: Vec<_> = polls.buffered(IN_FLIGHT).collect().await;
     let progress = results.into_iter().collect::<Result<Vec<_>, _>>()?;
 
     let status = backups::status_from_progress(backup, &progress, &now());
     write_status(context, backup, &status).await?;
     Ok(match status.phase {
+        // Reconcile again just after the backup expires.
         Some(BackupPhase::Completed) => requeue_action(&status),
         _ => Action::requeue(POLL_INTERVAL),
     })
@@ -209,23 +211,25 @@ async fn poll_group(
     Ok((target, progress))
 }
 
-/// Asks the sidecar of `target` to make the backup, and returns its progress. If the group has no
-/// pod to ask, or the request fails, the backup stays pending and is requested again later.
+/// Asks the backup sidecar in the pod of `target` to make the backup, and returns the backup's
+/// progress. If the broker group has no pod to ask, or the request fails, the backup stays pending
+/// and is requested again later.
 async fn request_backup(
-    shared: &BackupReconcileContext,
+    backup_context: &BackupReconcileContext,
     backup: &RocketBackup,
     namespace: &str,
     target: &BackupSourcePod,
 ) -> Result<BackupProgress, Error> {
-    let Some(name) = &target.pod else {
-        return Ok(BackupProgress::Pending(None));
+    let Some(pod_name) = &target.pod else {
+        let delay_reason = None;
+        return Ok(BackupProgress::Pending(delay_reason));
     };
 
-    let pods: Api<Pod> = Api::namespaced(shared.context.client.clone(), namespace);
+    let pods: Api<Pod> = Api::namespaced(backup_context.context.client.clone(), namespace);
     let pod = pods
-        .get_opt(name)
+        .get_opt(pod_name)
         .await
-        .during(|| format!("read the pod {name}"))?;
+        .during(|| format!("read the pod {pod_name}"))?;
     let Some(ip) = pod.and_then(|pod| pod.status?.pod_ip) else {
         return Ok(BackupProgress::Pending(Some(
             "the pod is not running".to_owned(),
@@ -234,15 +238,15 @@ async fn request_backup(
 
     let request = BackupAgentRequest {
         name: backup.name_any(),
-        // The UID distinguishes this backup from earlier objects with the same name.
+        // The UID distinguishes this backup from an earlier RocketBackup with the same name.
         id: backup.uid().unwrap_or_default(),
         keep_seconds: backups::keep_seconds(backup),
-        secret: shared
+        secret: backup_context
             .context
             .clients
             .secret(namespace, &backup.spec.cluster_ref.name),
     };
-    let response = shared
+    let response = backup_context
         .agents
         .request_backup(&host_port(&ip, BACKUP_PORT), &request)
         .await;

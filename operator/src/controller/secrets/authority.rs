@@ -39,26 +39,29 @@ impl SecretReconciler<'_> {
             .unwrap_or_default()
     }
 
-    /// Creates or updates the servers' TLS Secret `name` to match the CA's Secret, and returns its
-    /// content. The CA is created too if it is missing. Returns `None` if the cluster is paused and
-    /// either Secret does not exist.
+    /// Creates or updates the servers' TLS Secret `name`, so that it matches the CA. Returns the
+    /// content of the servers' Secret.
+    ///
+    /// The CA has a Secret of its own, which is created too if it is missing. Returns `None` if the
+    /// cluster is paused and one of the two Secrets does not exist.
     pub(super) async fn own_certificate(&self, name: &str) -> Result<Option<SecretData>, Error> {
         let cluster = &self.validated.name;
         let now_seconds = now().0.as_second();
         let to_error = |error: rcgen::Error| unusable(name, &error);
 
-        let ca_secret = names::ca_secret(cluster);
-        let generate =
+        let ca_secret_name = names::ca_secret(cluster);
+        let generate_ca =
             || authority::generate(cluster, self.ca_renewal(), now_seconds).map_err(to_error);
-        let Some(mut ca) = self.ensure(&ca_secret, TLS, generate).await? else {
+        let Some(mut ca) = self.ensure(&ca_secret_name, TLS, generate_ca).await? else {
             return Ok(None);
         };
-        let issue = |ca: &SecretData| {
+        let issue_certificate_from = |ca: &SecretData| {
             security::issue_certificate(self.validated, ca, now_seconds).map_err(to_error)
         };
 
-        // The servers need a new certificate, but the key of the signing CA is lost. A renewal
-        // normally waits until all servers trust the new CA; here the new CA has to sign at once.
+        // If the servers' Secret is missing, they need a new certificate. If the key of the signing
+        // CA is lost as well, only the new CA of a renewal can issue that certificate. So sign with
+        // the new CA at once, without waiting until all servers trust it.
         if !authority::can_sign(&ca)
             && !self.validated.paused
             && read(&self.api, name).await?.is_none()
@@ -67,46 +70,49 @@ impl SecretReconciler<'_> {
             ca = step
                 .apply(cluster, &ca, self.ca_renewal(), now_seconds)
                 .map_err(to_error)?;
-            self.change(&ca_secret, &ca).await?;
+            self.change(&ca_secret_name, &ca).await?;
             self.report(step).await;
         }
 
-        // Create the servers' Secret if it is missing. An existing one is updated only if the
-        // operator has created it, and the cluster is not paused.
-        let Some(current) = self.ensure(name, TLS, || issue(&ca)).await? else {
+        // Create the servers' Secret if it is missing. An existing Secret is updated only if the
+        // operator has created it and the cluster is not paused.
+        let Some(current_secret) = self
+            .ensure(name, TLS, || issue_certificate_from(&ca))
+            .await?
+        else {
             return Ok(None);
         };
         if self.validated.paused || !self.is_ours(name).await? {
-            return Ok(Some(current));
+            return Ok(Some(current_secret));
         }
 
-        // If the CA's Secret was deleted or replaced, the servers do not trust the CA in it. Move
-        // them to that CA with the steps of a renewal.
-        if let Some(adopted) = authority::adopt(&ca, &current, now_seconds) {
-            self.change(&ca_secret, &adopted).await?;
+        // If the CA's Secret was deleted or replaced, it now holds a CA that the servers do not
+        // trust. Start a renewal that moves the servers to that CA.
+        if let Some(adopted) = authority::adopt(&ca, &current_secret, now_seconds) {
+            self.change(&ca_secret_name, &adopted).await?;
             self.report(CaRenewalStep::TrustNew).await;
             ca = adopted;
         }
 
-        // Issue a new certificate if the current one expires soon, is from another CA, or lacks the
-        // name of a listener. Always update the trusted CAs.
-        let mut desired = current.clone();
-        let can_keep_certificate = is_current(&ca, &current, now_seconds)
-            && security::covers_listeners(self.validated, &current);
+        // Issue a new certificate if the current certificate expires soon, is from another CA, or
+        // lacks the host name of a listener. In any case, update the list of trusted CAs.
+        let mut desired_secret = current_secret.clone();
+        let can_keep_certificate = is_current(&ca, &current_secret, now_seconds)
+            && security::covers_listeners(self.validated, &current_secret);
         if authority::can_sign(&ca) && !can_keep_certificate {
-            desired.extend(issue(&ca)?);
+            desired_secret.extend(issue_certificate_from(&ca)?);
         }
-        desired.insert(CA_CERTIFICATE.to_owned(), authority::trust_bundle(&ca));
+        desired_secret.insert(CA_CERTIFICATE.to_owned(), authority::trust_bundle(&ca));
 
-        if desired != current {
-            self.change(name, &desired).await?;
+        if desired_secret != current_secret {
+            self.change(name, &desired_secret).await?;
             self.has_changed_certificate.store(true, Ordering::Relaxed);
         }
-        Ok(Some(desired))
+        Ok(Some(desired_secret))
     }
 
-    /// Takes the next step of a CA renewal if it is due, and if all servers are ready for it. The
-    /// steps are: trust the new CA, sign with it, and drop the old CA.
+    /// Takes the next step of a CA renewal, if that step is due and all servers are ready for it.
+    /// The three steps are: trust the new CA, sign with the new CA, and drop the old CA.
     pub(super) async fn renew_authority(
         &self,
         identity: &OperatorClientCredentials,
@@ -114,58 +120,62 @@ impl SecretReconciler<'_> {
     ) -> Result<(), Error> {
         let namespace = &self.validated.namespace;
         let cluster = &self.validated.name;
-        let tls_secret = names::tls_secret(cluster);
-        let ca_secret = names::ca_secret(cluster);
+        let tls_secret_name = names::tls_secret(cluster);
+        let ca_secret_name = names::ca_secret(cluster);
 
-        // Renew only while the servers use the operator's own Secret, verify their peers, and are
-        // not moving between Secrets. Other changes of the TLS settings have to finish first.
+        // Other changes of the TLS settings have to finish before a renewal. The settings are
+        // settled when the servers use the operator's own Secret, verify their peers, and no longer
+        // trust the CA of another Secret.
         let is_settled = effective_security(self.validated, observed)
             .tls
             .is_some_and(|tls| {
-                tls.secret == tls_secret && tls.verifies_peers && tls.extra_ca.is_none()
+                tls.secret == tls_secret_name && tls.verifies_peers && tls.extra_ca.is_none()
             });
         if !is_settled || self.validated.paused {
             return Ok(());
         }
 
-        let Some(ca) = read(&self.api, &ca_secret).await? else {
+        let Some(ca) = read(&self.api, &ca_secret_name).await? else {
             return Ok(());
         };
-        let spec = self.ca_renewal();
+        let renewal_spec = self.ca_renewal();
         let now_seconds = now().0.as_second();
-        let (step, due_at) = CaRenewalStep::next(&ca, expires(&ca).unwrap_or(0), spec);
+        let ca_expires_at = expires(&ca).unwrap_or(0);
+        let (step, due_at) = CaRenewalStep::next(&ca, ca_expires_at, renewal_spec);
         let wait_seconds = u64::try_from(due_at - now_seconds).unwrap_or(0);
 
-        // A step that is due after the cached snapshot expires needs no attention yet: this
-        // function runs again when the objects are read again.
-        if wait_seconds > MAX_AGE.as_secs() || !self.is_ours(&tls_secret).await? {
+        // The operator caches a snapshot of the cluster's objects for `MAX_AGE`. When the snapshot
+        // expires, this function runs again. So a step that is due later than that needs no
+        // attention yet. Neither does a Secret that the operator has not created.
+        if wait_seconds > MAX_AGE.as_secs() || !self.is_ours(&tls_secret_name).await? {
             return Ok(());
         }
 
-        // The step is due soon, and no watch will report when. Drop the cached snapshot, so that
-        // the next reconcile gets here again.
+        // The step is due soon, but no Kubernetes event will announce that moment. Drop the cached
+        // snapshot, so that the next reconcile calls this function again.
         self.context.snapshots.invalidate(namespace, cluster);
 
-        // Wait until the step is due. Also wait if this reconcile has changed the servers' Secret:
-        // it may only now have caught up with the previous step, which the servers have to load
-        // first.
+        // Wait until the step is due. Also wait if this reconcile has changed the servers' Secret.
+        // That change may belong to the previous step, and the servers have to load it first.
         if wait_seconds > 0 || self.has_changed_certificate.load(Ordering::Relaxed) {
             return Ok(());
         }
 
         // Try the step out: issue a certificate from the renewed CA, and connect to every server
-        // with it. If one cannot be reached, it has not loaded the previous step yet.
-        let to_error = |error: rcgen::Error| unusable(&ca_secret, &error);
-        let renewed = step
-            .apply(cluster, &ca, spec, now_seconds)
+        // with that certificate. A server that cannot be reached has not loaded the previous step
+        // yet.
+        let to_error = |error: rcgen::Error| unusable(&ca_secret_name, &error);
+        let renewed_ca = step
+            .apply(cluster, &ca, renewal_spec, now_seconds)
             .map_err(to_error)?;
         let trial_certificate =
-            security::issue_certificate(self.validated, &renewed, now_seconds).map_err(to_error)?;
-        let trial = OperatorClientCredentials {
+            security::issue_certificate(self.validated, &renewed_ca, now_seconds)
+                .map_err(to_error)?;
+        let trial_credentials = OperatorClientCredentials {
             user: identity.user.clone(),
             tls: Some(pem_bundle(trial_certificate)),
         };
-        if let Some(pod) = self.unreachable_pod(&trial, observed).await? {
+        if let Some(pod) = self.unreachable_pod(&trial_credentials, observed).await? {
             let action = match step {
                 CaRenewalStep::TrustNew => "trust the new CA",
                 CaRenewalStep::SignWithNew => "sign with the new CA",
@@ -180,9 +190,9 @@ impl SecretReconciler<'_> {
         }
 
         // Store the renewed CA, and update the servers' Secret from it.
-        self.change(&ca_secret, &renewed).await?;
+        self.change(&ca_secret_name, &renewed_ca).await?;
         self.report(step).await;
-        self.own_certificate(&tls_secret).await.map(drop)
+        self.own_certificate(&tls_secret_name).await.map(drop)
     }
 
     /// Returns a ready pod whose server cannot be reached with the `trial` credentials. The kubelet

@@ -60,40 +60,46 @@ impl MetadataIndex {
         is_listed(None).or_else(|| is_listed(Some(namespace.to_owned()))) == Some(false)
     }
 
-    /// Stores an object, or removes it if `new` is `None`. `new` is the object's set and its
-    /// declaration. Marks its old and new RocketMQ names as changed, and returns the sets that
-    /// contain them.
+    /// Updates the cache entry of one Kubernetes object. `new_entry` holds the key of the set to
+    /// which the object now belongs, and the object's declaration. It is `None` if the object is to
+    /// be removed.
+    ///
+    /// Marks the object's old and new name in RocketMQ as changed. Returns the keys of the sets
+    /// that the object has left or entered.
     fn put(
         &mut self,
-        object: ObjectKey,
-        new: Option<(MetadataSetKey, DesiredMetadata)>,
+        object_key: ObjectKey,
+        new_entry: Option<(MetadataSetKey, DesiredMetadata)>,
     ) -> Vec<MetadataSetKey> {
         // There is nothing to do if the cache already has exactly this declaration.
-        if let Some((key, declaration)) = &new
-            && let Some(set) = self.sets.get(key)
+        if let Some((set_key, declaration)) = &new_entry
+            && let Some(set) = self.sets.get(set_key)
             && set.objects.get(&row_key(declaration)) == Some(declaration)
         {
             return Vec::new();
         }
 
-        // Remove the old entry first, because it may be in another set, or have another name.
+        // Remove the old entry first, because the object may have moved to another set, or changed
+        // its name in RocketMQ.
         let mut changed_sets = Vec::new();
-        if let Some((key, name)) = self.places.remove(&object) {
-            let set = self.sets.entry(key.clone()).or_default();
-            let (_, namespace, object_name) = &object;
-            let id = (namespace.clone(), object_name.clone());
-            set.objects.remove(&(name.clone(), id));
-            set.changed.insert(name);
-            changed_sets.push(key);
+        if let Some((set_key, rocketmq_name)) = self.places.remove(&object_key) {
+            let set = self.sets.entry(set_key.clone()).or_default();
+            let (_, namespace, object_name) = &object_key;
+            let namespaced_name = (namespace.clone(), object_name.clone());
+            set.objects
+                .remove(&(rocketmq_name.clone(), namespaced_name));
+            set.changed.insert(rocketmq_name);
+            changed_sets.push(set_key);
         }
 
-        if let Some((key, declaration)) = new {
-            let name = declaration.name.clone();
-            let set = self.sets.entry(key.clone()).or_default();
+        if let Some((set_key, declaration)) = new_entry {
+            let rocketmq_name = declaration.name.clone();
+            let set = self.sets.entry(set_key.clone()).or_default();
             set.objects.insert(row_key(&declaration), declaration);
-            set.changed.insert(name.clone());
-            self.places.insert(object, (key.clone(), name));
-            changed_sets.push(key);
+            set.changed.insert(rocketmq_name.clone());
+            self.places
+                .insert(object_key, (set_key.clone(), rocketmq_name));
+            changed_sets.push(set_key);
         }
         changed_sets
     }
@@ -291,9 +297,12 @@ impl MetadataCacheWriter {
         }
     }
 
-    /// Completes a list, which a watch delivers when it starts and after each interruption. Removes
-    /// the cached objects that the list lacks, because they were deleted in the meantime. Returns
-    /// the sets that need a reconcile.
+    /// Handles the end of a full listing of the objects. A watch delivers such a listing when it
+    /// starts, and again after each interruption.
+    ///
+    /// Cached objects that are missing from the listing have been deleted, so they are removed from
+    /// `index`. Returns the keys of the sets that need a reconcile. A set holds one cluster's
+    /// objects of one kind.
     fn finish_list(&mut self, index: &mut MetadataIndex) -> Vec<MetadataSetKey> {
         let listed = std::mem::take(&mut self.listed);
         let is_watched = |kind: MetadataResourceKind, namespace: &String| {
@@ -307,27 +316,34 @@ impl MetadataCacheWriter {
         let deleted: Vec<ObjectKey> = index
             .places
             .keys()
-            .filter(|object| is_watched(object.0, &object.1) && !listed.contains(*object))
+            .filter(|object| {
+                let (kind, namespace, _) = object;
+                is_watched(*kind, namespace) && !listed.contains(*object)
+            })
             .cloned()
             .collect();
         for object in deleted {
             index.put(object, None);
         }
 
-        // The flag in `watches` says whether the watch has delivered a list before.
+        // `watches` records for each watch whether it has completed a listing.
         let watch = (self.kind, self.namespace.clone());
-        let is_initial_list = index.watches.insert(watch, true) == Some(false);
-        if is_initial_list {
-            // Passes leave a tenant's objects out until the first list of their namespace is
-            // complete. Mark the listed objects as changed, so that the next pass examines them.
-            for (key, name) in listed.iter().filter_map(|object| index.places.get(object)) {
-                let set = index.sets.entry(key.clone()).or_default();
-                set.changed.insert(name.clone());
+        let had_completed_listing = index.watches.insert(watch, true);
+        let is_first_listing = had_completed_listing == Some(false);
+        if is_first_listing {
+            // A tenant's objects are in another namespace than their cluster. Reconciles have
+            // ignored them while the first listing of that namespace was incomplete. Mark the
+            // listed objects as changed, so that the next reconcile examines them.
+            for (set_key, rocketmq_name) in
+                listed.iter().filter_map(|object| index.places.get(object))
+            {
+                let set = index.sets.entry(set_key.clone()).or_default();
+                set.changed.insert(rocketmq_name.clone());
             }
         }
 
-        // Reconcile the clusters in the watched namespace, and those elsewhere whose tenants'
-        // objects have changed.
+        // Reconcile all sets that this watch covers. Also reconcile every other set with changes,
+        // because the listed objects may belong to a cluster in another namespace.
         index
             .sets
             .iter()

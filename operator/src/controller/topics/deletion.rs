@@ -19,13 +19,14 @@ use crate::controller::metadata_record::first_claims;
 use crate::controller::reference;
 use crate::error::Error;
 
-/// Returns the `deletions` whose objects are really gone, according to fresh lists from the API
-/// server. The cluster's namespace is listed, and so is the namespace of each tenant that claims
-/// one of the names.
+/// Returns those `deletions` whose Kubernetes objects are really gone.
 ///
 /// The deletions were planned from the objects in `planned_from`, which come from a watch that may
-/// lag. If a list has a new or changed object that the plan has not seen, the deletion of its name
-/// is dropped.
+/// lag. So this function lists the objects again from the API server. If it finds a new or changed
+/// object that the plan has not seen, it drops the deletion of that object's RocketMQ name.
+///
+/// It lists the cluster's namespace, and the namespace of each tenant that claims a name in
+/// `deletions`.
 pub(super) async fn confirmed<K: KubeMetadataResource>(
     context: &ReconcileContext,
     key: &MetadataSetKey,
@@ -40,11 +41,11 @@ pub(super) async fn confirmed<K: KubeMetadataResource>(
     let known_versions: BTreeSet<_> = planned_from
         .into_iter()
         .flatten()
-        .map(|d| (&d.uid, d.generation))
+        .map(|object| (&object.uid, object.generation))
         .collect();
 
-    // Returns the RocketMQ names of the listed objects that the plan has not seen. Returns `None`,
-    // which confirms no deletion, if an object cannot be identified and so could have any name.
+    // Returns the RocketMQ names of the listed objects that the plan has not seen. Returns `None`
+    // if a listed object cannot be identified, because that object could have any name.
     let unseen_names = |listed: ListedMetadataResources| {
         let unseen = listed
             .declared
@@ -53,8 +54,9 @@ pub(super) async fn confirmed<K: KubeMetadataResource>(
         (!listed.some_unidentified).then(|| unseen.map(|object| object.name.clone()).collect())
     };
 
-    // An account such as `billing@2` belongs to the object named by its first part.
-    let is_gone = |planned: &PlannedMetadataDeletion, unseen: &Option<BTreeSet<String>>| {
+    // A deletion is confirmed if the unseen names are known and do not include its name. A renewed
+    // account such as `billing@2` is looked up under its user's name, `billing`.
+    let is_confirmed = |planned: &PlannedMetadataDeletion, unseen: &Option<BTreeSet<String>>| {
         unseen
             .as_ref()
             .is_some_and(|names| !names.contains(accounts::split(&planned.name).0))
@@ -62,18 +64,20 @@ pub(super) async fn confirmed<K: KubeMetadataResource>(
 
     // Check all deletions against the cluster's own namespace.
     let unseen = unseen_names(list_resources::<K>(context, key, Some(&key.namespace)).await?);
-    deletions.retain(|planned| is_gone(planned, &unseen));
+    deletions.retain(|planned| is_confirmed(planned, &unseen));
 
-    // Check the names that a tenant claims against that tenant's namespace too. If it is not
-    // watched or cannot be listed, its deletions are not confirmed.
-    let tenant_of = |planned: &PlannedMetadataDeletion| {
+    // If a tenant claims a name, check the deletion against the tenant's namespace too. If that
+    // namespace is not watched or cannot be listed, `unseen` stays `None`, which confirms none of
+    // the tenant's deletions.
+    let tenant_namespace_of = |planned: &PlannedMetadataDeletion| {
         claims
             .get(accounts::split(&planned.name).0)
             .map(|claim| &claim.namespace)
     };
-    for namespace in BTreeSet::from_iter(deletions.iter().filter_map(tenant_of)) {
+    for namespace in BTreeSet::from_iter(deletions.iter().filter_map(tenant_namespace_of)) {
         let mut unseen = None;
-        if context.namespaces.is_empty() || context.namespaces.contains(namespace) {
+        let watches_all_namespaces = context.namespaces.is_empty();
+        if watches_all_namespaces || context.namespaces.contains(namespace) {
             match list_resources::<K>(context, key, Some(namespace)).await {
                 Ok(listed) => unseen = unseen_names(listed),
                 // One tenant's failure must not block the other tenants.
@@ -82,8 +86,9 @@ pub(super) async fn confirmed<K: KubeMetadataResource>(
                 }
             }
         }
-        deletions
-            .retain(|planned| tenant_of(planned) != Some(namespace) || is_gone(planned, &unseen));
+        deletions.retain(|planned| {
+            tenant_namespace_of(planned) != Some(namespace) || is_confirmed(planned, &unseen)
+        });
     }
     Ok(deletions)
 }
@@ -102,11 +107,13 @@ pub(super) async fn has_kept_volumes(
     Ok(claims.into_keys().any(is_removed))
 }
 
-/// Deletes a topic, consumer group or user whose object is gone, and publishes an event. Fails if
-/// some broker group could not be queried, so that the deletion is tried again.
+/// Deletes a topic, consumer group or user whose Kubernetes object is gone, and publishes an event.
+/// Fails if some broker group could not be queried, so that the deletion is tried again.
 ///
-/// The brokers come before the name servers, because a broker that still has a topic would register
-/// it again.
+/// `masters` has an entry for each broker group: the address of its master, or an error message.
+///
+/// The deletion is sent to the brokers before the name servers, because a broker that still has a
+/// topic would register that topic again.
 pub(super) async fn delete(
     shared: &MetadataReconcileContext,
     cluster: &RocketCluster,
@@ -115,8 +122,8 @@ pub(super) async fn delete(
     masters: &BTreeMap<&str, Result<&str, String>>,
 ) -> anyhow::Result<()> {
     let name = &deletion.name;
-    for broker in &deletion.brokers {
-        if let Some(Ok(address)) = masters.get(broker.as_str()) {
+    for broker_group in &deletion.brokers {
+        if let Some(Ok(address)) = masters.get(broker_group.as_str()) {
             shared.brokers.delete(address, kind, name).await?;
         }
     }
@@ -124,14 +131,18 @@ pub(super) async fn delete(
         anyhow::bail!("not every broker group has a master that answers");
     }
 
-    // No broker has the name any more, so its routes can be deleted.
+    // The deletion has reached all brokers, so the routes can now be deleted from the name servers.
     let name_servers = cluster
         .status
         .as_ref()
         .and_then(|status| status.name_servers.as_ref()?.nodes.as_deref());
     if let Some(servers) = name_servers {
-        let object_name = cluster.name_any();
-        let cluster_name = cluster.spec.cluster_name.as_ref().unwrap_or(&object_name);
+        let default_cluster_name = cluster.name_any();
+        let cluster_name = cluster
+            .spec
+            .cluster_name
+            .as_ref()
+            .unwrap_or(&default_cluster_name);
         shared
             .brokers
             .delete_routes(servers, cluster_name, kind, name)

@@ -92,17 +92,21 @@ pub async fn run(
     concurrency: u16,
     shutdown: CancellationToken,
 ) {
-    // Each scope has its own controller, but a tenant's object may refer to a cluster in another
-    // scope. Give each controller an inbox, to which the watches of the other scopes forward such
-    // changes. A single controller for all namespaces needs no sender.
-    let mut senders = HashMap::new();
+    // A scope is one namespace, or `None` for all namespaces. Each scope has its own controller.
+    // But a tenant's object may refer to a cluster in another namespace, so a change of that object
+    // must be forwarded to the cluster's controller. Each controller has an inbox for forwarded
+    // changes.
+    let mut inbox_senders = HashMap::new();
     let mut inboxes = Vec::new();
     for scope in scopes(namespaces) {
         let (sender, inbox) = mpsc::channel(INBOX_CAPACITY);
-        senders.extend(scope.map(|namespace| (namespace.to_owned(), sender)));
+        // If one controller watches all namespaces, nothing is ever forwarded to it.
+        if let Some(namespace) = scope {
+            inbox_senders.insert(namespace.to_owned(), sender);
+        }
         inboxes.push((scope, inbox));
     }
-    let senders = Arc::new(senders);
+    let inbox_senders = Arc::new(inbox_senders);
 
     let controllers = inboxes.into_iter().map(|(scope, inbox)| {
         let watches = [
@@ -111,7 +115,7 @@ pub async fn run(
             watch::<RocketUser>(&shared.context, scope).boxed(),
             watch_records(&shared.context, scope).boxed(),
         ];
-        let changes = route(stream::select_all(watches), senders.clone(), inbox);
+        let changes = route(stream::select_all(watches), inbox_senders.clone(), inbox);
         controller(
             shared.clone(),
             scope,
@@ -161,8 +165,10 @@ fn route(
     stream::select(kept, stream::poll_fn(move |task| inbox.poll_recv(task)))
 }
 
-/// Runs the controller of one namespace, or of all, until `shutdown` is cancelled. A cluster is
-/// reconciled when it changes, and when `changes` names it.
+/// Runs the controller of one namespace, or of all namespaces, until `shutdown` is cancelled.
+///
+/// The controller reconciles a RocketCluster when the RocketCluster changes, and when `changes`
+/// reports a change of its topics, consumer groups or users.
 async fn controller(
     shared: Arc<MetadataReconcileContext>,
     namespace: Option<&str>,
@@ -189,8 +195,8 @@ async fn controller(
             async move {
                 use kube::runtime::controller::Error;
                 match result {
-                    // Objects refer to a cluster that does not exist. No reconcile runs for it, so
-                    // their status is written here.
+                    // Topics, consumer groups or users refer to a cluster that does not exist. No
+                    // reconcile runs for a missing cluster, so write their status here.
                     Err(Error::ObjectNotFound(cluster)) => {
                         let namespace = cluster.namespace.clone().unwrap_or_default();
                         let reported = report_missing_cluster(&shared, &namespace, &cluster.name).await;
@@ -309,19 +315,20 @@ fn backoff_key(cluster: &str) -> String {
 
 /// Reconciles all topics, consumer groups and users of one RocketCluster.
 pub async fn reconcile(
-    object: Arc<RocketClusterParseResult>,
+    parse_result: Arc<RocketClusterParseResult>,
     shared: Arc<MetadataReconcileContext>,
 ) -> Result<Action, Error> {
-    let namespace = object.namespace().unwrap_or_default();
-    let name = object.name_any();
+    let namespace = parse_result.namespace().unwrap_or_default();
+    let name = parse_result.name_any();
 
-    let interval = match &object.0 {
+    let requeue_interval = match &parse_result.0 {
         Ok(cluster) => reconcile_metadata(cluster, blocked_reason(cluster), &shared).await?,
-        // The cluster cannot be read, so its objects are only told why they wait. Parse it
-        // leniently for that, ignoring the fields that this operator does not know.
+        // The RocketCluster failed strict parsing, so nothing is changed in the brokers. Its
+        // topics, consumer groups and users only get a status that says why. That needs a
+        // `RocketCluster` value, so parse again and ignore the unknown fields.
         Err(unreadable) => {
-            let partial_object = json!({"metadata": unreadable.metadata, "spec": unreadable.spec});
-            let Ok(cluster) = serde_json::from_value(partial_object) else {
+            let cluster_json = json!({"metadata": unreadable.metadata, "spec": unreadable.spec});
+            let Ok(cluster) = serde_json::from_value(cluster_json) else {
                 return Ok(Action::requeue(RESYNC_INTERVAL));
             };
             let blocker = MetadataReconcileBlocker {
@@ -337,12 +344,14 @@ pub async fn reconcile(
     shared
         .context
         .reset_backoff(&namespace, &backoff_key(&name));
-    Ok(Action::requeue(interval))
+    Ok(Action::requeue(requeue_interval))
 }
 
-/// Runs a pass over the users, the topics and the consumer groups of a cluster. With a `blocker`,
-/// the passes change nothing in the brokers, and only report it in each object's status. Returns
-/// the time until the next reconcile.
+/// Reconciles the users, the topics and the consumer groups of a cluster, in one pass for each
+/// kind. Returns the time until the next reconcile.
+///
+/// A `blocker` is a reason why nothing may be changed in the brokers. If there is one, the passes
+/// only write that reason into each object's status.
 async fn reconcile_metadata(
     cluster: &RocketCluster,
     blocker: Option<MetadataReconcileBlocker>,
@@ -358,25 +367,28 @@ async fn reconcile_metadata(
     let name = cluster.name_any();
     let context = &shared.context;
     let security = cluster.spec.security.as_ref();
-    let has_users = security.is_some_and(|security| security.authentication.is_some());
-    let client = context.clients.client(&namespace, &name);
-    let needs_client = has_users || security.is_some_and(|security| security.tls.is_some());
+    let has_authentication = security.is_some_and(|security| security.authentication.is_some());
+    let secure_client = context.clients.client(&namespace, &name);
+    let needs_secure_client =
+        has_authentication || security.is_some_and(|security| security.tls.is_some());
 
-    // With users or TLS, the brokers require the client that the RocketCluster controller creates
-    // from the Secrets. If the operator has just started, wait for that client.
-    if blocker.is_none() && client.is_none() && needs_client {
+    // With authentication or TLS, the brokers can be reached only with a secure client, which the
+    // RocketCluster controller creates from the cluster's Secrets. Just after the operator has
+    // started, that client may not exist yet, so try again later.
+    if blocker.is_none() && secure_client.is_none() && needs_secure_client {
         return Ok(REQUEUE_INTERVAL);
     }
 
+    // From here on, talk to the brokers through the secure client, if there is one.
     let shared = &MetadataReconcileContext {
         context: Arc::clone(context),
-        brokers: match client {
-            Some(client) => shared.brokers.with_client(&client),
+        brokers: match secure_client {
+            Some(secure_client) => shared.brokers.with_client(&secure_client),
             None => Arc::clone(&shared.brokers),
         },
     };
 
-    let no_users_blocker = (!has_users).then(|| MetadataReconcileBlocker {
+    let authentication_blocker = (!has_authentication).then(|| MetadataReconcileBlocker {
         reason: "NoAuthentication",
         message: format!(
             "the RocketCluster {name} has no users: it needs spec.security.authentication"
@@ -385,9 +397,10 @@ async fn reconcile_metadata(
     let mut pass = MetadataPass::new(shared, cluster);
     let blocker = blocker.as_ref();
 
-    // Users come first, because an application that waits for a topic may use it immediately.
+    // Create users first. An application may start as soon as its topic is ready, and then needs
+    // its user.
     let user_interval = pass
-        .run::<RocketUser>(blocker.or(no_users_blocker.as_ref()))
+        .run::<RocketUser>(blocker.or(authentication_blocker.as_ref()))
         .await?;
     let topic_interval = pass.run::<RocketTopic>(blocker).await?;
     let group_interval = pass.run::<RocketConsumerGroup>(blocker).await?;
@@ -451,8 +464,8 @@ struct ListedMetadataResources {
     some_unidentified: bool,
 }
 
-/// Lists the objects of the set `key` in one namespace, or in all namespaces, from the API server,
-/// page by page.
+/// Lists the objects of kind `K` that refer to the cluster in `key`. They are read from the API
+/// server page by page, from `namespace` or, if that is `None`, from all namespaces.
 async fn list_resources<K: KubeMetadataResource>(
     context: &ReconcileContext,
     key: &MetadataSetKey,
@@ -470,9 +483,11 @@ async fn list_resources<K: KubeMetadataResource>(
         for object in &page.items {
             let declared = cache::declared(object);
 
-            // Unless the object is being deleted, no declaration means that it cannot be
-            // identified. It might declare a name that is about to be deleted.
-            if declared.is_none() && object.meta().deletion_timestamp.is_none() {
+            // `declared` is `None` if the object is being deleted, or if its cluster or its RocketMQ
+            // name cannot be read. Such an unreadable object might declare any name, so no name may
+            // be deleted from the brokers for now.
+            let is_being_deleted = object.meta().deletion_timestamp.is_some();
+            if declared.is_none() && !is_being_deleted {
                 let kind = K::KIND.resource();
                 let name = object.name_any();
                 tracing::warn!(
@@ -484,8 +499,8 @@ async fn list_resources<K: KubeMetadataResource>(
                 listed.some_unidentified = true;
             }
 
-            if let Some((set, declaration)) = declared
-                && set == *key
+            if let Some((object_set_key, declaration)) = declared
+                && object_set_key == *key
             {
                 listed.declared.push(declaration);
             }
@@ -550,8 +565,9 @@ fn masters(status: &RocketClusterStatus) -> BTreeMap<&str, Result<&str, String>>
 
 /// Writes the statuses that have changed, several at a time.
 ///
-/// A failed write for a tenant's object must not block the others, so it is not an error. The
-/// RocketMQ names of such objects are returned, so that they are retried.
+/// A failed write for a tenant's object must not block the other objects, so it does not make this
+/// function fail. Instead, the function returns the RocketMQ names of these objects, so that the
+/// caller can retry them.
 async fn write_statuses<K: KubeMetadataResource>(
     context: &ReconcileContext,
     key: &MetadataSetKey,
@@ -559,7 +575,8 @@ async fn write_statuses<K: KubeMetadataResource>(
 ) -> Result<BTreeSet<String>, Error> {
     let mut failed_names = BTreeSet::new();
 
-    // A placeholder stands for an unreadable object, whose status is written by its watch.
+    // Skip unchanged statuses. Skip placeholders too: a placeholder stands for an unreadable
+    // object, and the watch that finds such an object writes its status.
     statuses.retain(|(object, status)| {
         !object.is_placeholder && object.status.as_ref() != Some(status)
     });
@@ -569,8 +586,9 @@ async fn write_statuses<K: KubeMetadataResource>(
         for (object, status) in chunk {
             writes.push(write_status::<K>(context, key, object, status));
         }
-        // Let all writes finish even if one fails. Each has already put its status into the cache,
-        // and has to undo that if it fails.
+
+        // Let all writes finish, even if one fails. A write first puts its status into the cache,
+        // so it must run to its end to restore the old status after a failure.
         for ((object, _), result) in chunk.iter().zip(future::join_all(writes).await) {
             match result {
                 Err(error) if object.is_tenant => {
@@ -592,23 +610,28 @@ async fn write_status<K: KubeMetadataResource>(
     status: &MetadataResourceStatus,
 ) -> Result<(), Error> {
     let cache = &context.metadata;
-    let before = object.status.as_ref();
-    // Update the cache first, so that the watch event for this write is not seen as a change. If
-    // the object has changed meanwhile, the next reconcile writes its status instead.
-    if !cache.replace_status(key, object, before, Some(status)) {
+    let old_status = object.status.as_ref();
+    // Put the new status into the cache first, so that the watch event for this write is not seen
+    // as a change. The cache refuses if the object has changed since it was read. The next
+    // reconcile then writes the status.
+    if !cache.replace_status(key, object, old_status, Some(status)) {
         return Ok(());
     }
 
-    // If the write fails, put the old status back into the cache.
-    let result = patch::<K>(context, &object.namespace, &object.object, status).await;
+    // Write the status to the API server. If that fails, put the old status back into the cache.
+    let resource_name = &object.object;
+    let result = patch::<K>(context, &object.namespace, resource_name, status).await;
     if result.is_err() {
-        cache.replace_status(key, object, Some(status), before);
+        cache.replace_status(key, object, Some(status), old_status);
     }
 
-    // Warn only when the object was not stalled before. `None` means that it has been deleted.
+    // Publish a warning if the object is stalled now and was not stalled before. The result is
+    // `Ok(None)` if the object has been deleted.
     if let Some(updated_object) = result?
         && let Some(stalled) = status.stalled()
-        && before.and_then(MetadataResourceStatus::stalled).is_none()
+        && old_status
+            .and_then(MetadataResourceStatus::stalled)
+            .is_none()
     {
         let object_ref = reference(&updated_object);
         let reason = &stalled.reason;

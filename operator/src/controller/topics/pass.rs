@@ -100,12 +100,14 @@ impl<'a> MetadataPass<'a> {
         }
     }
 
-    /// Runs one pass over the objects of kind `K`, or only reports `blocker` in their status.
-    /// Returns the time until the next pass.
+    /// Runs one pass over the objects of kind `K`. If there is a `blocker`, the pass only reports
+    /// it in the objects' status. Returns the time until the next pass.
     ///
-    /// If the previous pass has left a valid checkpoint, only the changed names are examined.
-    /// Otherwise this is a *full pass* over all objects. When the checkpoint is *due*, the brokers'
-    /// tables are also checked for changes, and the names with unfinished work are retried.
+    /// Each pass leaves a *checkpoint* for the next one. With a valid checkpoint, a pass examines
+    /// only the names that have changed. Without one, it is a *full pass* over all objects.
+    ///
+    /// A checkpoint becomes *due* after an interval. The pass then also checks the brokers' tables
+    /// for changes, and retries the *pending* names, for which work remains.
     pub(super) async fn run<K: KubeMetadataResource>(
         &mut self,
         blocker: Option<&MetadataReconcileBlocker>,
@@ -114,22 +116,23 @@ impl<'a> MetadataPass<'a> {
         let context = &*shared.context;
         let cache = &shared.context.metadata;
         let namespace = self.cluster.namespace().unwrap_or_default();
-        let key = set_key::<K>(&namespace, &self.cluster.name_any());
-        if cache.is_loading(&key) {
+        let cache_key = set_key::<K>(&namespace, &self.cluster.name_any());
+        if cache.is_loading(&cache_key) {
             return Ok(REQUEUE_INTERVAL);
         }
 
         let started_at = Instant::now();
-        let view = self.view(blocker);
-        let (mut names, stored_checkpoint) = cache.take_changes(&key);
-        let is_burst = names.len() >= BURST_SIZE;
+        let cluster_view = self.view(blocker);
+        let (mut names_to_examine, stored_checkpoint) = cache.take_changes(&cache_key);
+        let is_burst = names_to_examine.len() >= BURST_SIZE;
 
         // Discard the checkpoint if the cluster has changed, if the last full pass is too long ago,
-        // or if any user has changed. Users always get a full pass, because brokers send all users
-        // at once anyway, and a user's accounts have other names than the user.
-        let has_changed_users = K::KIND == MetadataResourceKind::User && !names.is_empty();
+        // or if any user has changed. A changed user needs a full pass, because the user's accounts
+        // in the brokers are not named like the user. Brokers send all accounts at once anyway.
+        let has_changed_users =
+            K::KIND == MetadataResourceKind::User && !names_to_examine.is_empty();
         let mut last_checkpoint = stored_checkpoint.filter(|checkpoint| {
-            checkpoint.view == view
+            checkpoint.view == cluster_view
                 && started_at < checkpoint.full_pass_at + FULL_PASS_INTERVAL
                 && !has_changed_users
         });
@@ -140,7 +143,7 @@ impl<'a> MetadataPass<'a> {
             .is_none_or(|last_checkpoint| started_at >= last_checkpoint.due);
         let mut current_versions = None;
         if is_due && blocker.is_none() {
-            if cache.has_objects(&key) {
+            if cache.has_objects(&cache_key) {
                 current_versions = versions(&*shared.brokers, K::KIND, &self.masters).await;
             }
             last_checkpoint = last_checkpoint.filter(|last_checkpoint| {
@@ -148,22 +151,27 @@ impl<'a> MetadataPass<'a> {
             });
         }
 
-        // A checkpoint that is due and still valid adds its unfinished names to this pass.
+        // If the checkpoint is due and still valid, retry its pending names in this pass.
         if is_due && let Some(last_checkpoint) = &mut last_checkpoint {
-            names.append(&mut last_checkpoint.pending);
+            names_to_examine.append(&mut last_checkpoint.pending);
         }
 
         // A scope of `None` means a full pass.
-        let scope = last_checkpoint.is_some().then_some(&names);
-        let declared = objects::<K>(context, &key, scope).await?;
-        let has_no_objects = declared.is_empty() && !cache.has_objects(&key);
+        let scope = last_checkpoint.is_some().then_some(&names_to_examine);
+        let declared = objects::<K>(context, &cache_key, scope).await?;
+        let has_no_objects = declared.is_empty() && !cache.has_objects(&cache_key);
         let mut pending = self
-            .reconcile_or_report::<K>(&key, declared, scope, blocker)
+            .reconcile_or_report::<K>(&cache_key, declared, scope, blocker)
             .await?;
 
-        // Unfinished names that this pass has not examined remain pending.
+        // Pending names that this pass has not examined remain pending.
         if let Some(last_checkpoint) = &last_checkpoint {
-            pending.extend(last_checkpoint.pending.difference(&names).cloned());
+            pending.extend(
+                last_checkpoint
+                    .pending
+                    .difference(&names_to_examine)
+                    .cloned(),
+            );
         }
 
         // Decide when the new checkpoint is due. Even without objects, the cluster's initial user
@@ -190,13 +198,13 @@ impl<'a> MetadataPass<'a> {
             None => (started_at, current_versions),
         };
         let checkpoint = MetadataCheckpoint {
-            view,
+            view: cluster_view,
             full_pass_at,
             versions,
             pending,
             due,
         };
-        cache.set_checkpoint(&key, checkpoint);
+        cache.set_checkpoint(&cache_key, checkpoint);
 
         // During a burst, let more changes accumulate, so that the brokers get few, large requests.
         if is_burst {
@@ -262,9 +270,11 @@ impl<'a> MetadataPass<'a> {
         record.write(context, self.cluster).await
     }
 
-    /// Reads the brokers, plans, applies the changes, and writes the statuses for the names in
-    /// `scope`, or for all names if it is `None`. `declared` are the objects with those names.
-    /// Returns the names for which work remains.
+    /// Makes the brokers match the objects in `declared`, and writes the objects' statuses. Returns
+    /// the names for which work remains.
+    ///
+    /// Only the names in `scope` are reconciled, or all names if `scope` is `None`. `declared` has
+    /// the objects with those names.
     async fn reconcile<K: KubeMetadataResource>(
         &mut self,
         key: &MetadataSetKey,
@@ -276,26 +286,30 @@ impl<'a> MetadataPass<'a> {
         let kind = K::KIND;
         let context = &*shared.context;
 
-        // The record holds the *notes* (names to delete once their objects are gone), the tenants'
-        // claims on names, and the placements of ordered topics.
+        // The *record* is the state that the operator persists between passes. It holds the *notes*
+        // (names to delete once their objects are gone), the tenants' claims on names, and the
+        // placements of ordered topics.
         let mut record = match self.record.take() {
             Some(record) => record,
             None => MetadataRecord::read(context, cluster).await?,
         };
 
-        // Take the part of the record that this pass may change, and restrict the objects of
-        // tenants to what their grants allow. `refused` gets the objects that are not allowed at
-        // all.
+        // Withdraw the claims that no grant covers any more, and take the part of the record that
+        // is in `scope`.
         let all_recorded = record.names_mut(kind);
         self.tenants
             .withdraw(kind, &mut all_recorded.claims, &mut all_recorded.notes);
         let mut recorded = all_recorded.take(scope);
+
+        // Restrict the objects of tenants to what their grants allow. `refused` gets the objects
+        // that are not allowed at all.
         let refused = self
             .tenants
             .admit(kind, &mut declared, &mut recorded.claims);
 
-        // Some accounts have no object, such as the initial user. Append them after the first
-        // `object_count` entries: they are planned like the others, but get no status.
+        // Some accounts, such as the initial user, have no Kubernetes object. Append these accounts
+        // to `declared`, after its `object_count` objects. They are planned like objects, but get
+        // no status.
         let mut users = UserAccounts::default();
         if kind == MetadataResourceKind::User {
             users = UserAccounts::prepare(shared, cluster, &mut declared).await?;
@@ -303,7 +317,7 @@ impl<'a> MetadataPass<'a> {
         let object_count = declared.len();
         declared.append(&mut users.without_object);
 
-        // Read the brokers, and update the recorded placements and claims from what they have.
+        // Read the brokers' tables, and use them to update the recorded placements and claims.
         let names = names_to_read(kind, &declared, &recorded, &users, scope);
         let mut brokers = read_brokers(shared, cluster, kind, &declared, &names).await;
         match kind {
@@ -325,13 +339,14 @@ impl<'a> MetadataPass<'a> {
         recorded.notes = plan.notes;
         record.names_mut(kind).extend(recorded);
         if kind == MetadataResourceKind::Topic {
+            let is_full_pass = scope.is_none();
             record
-                .follow_volumes(context, cluster, scope.is_none())
+                .follow_volumes(context, cluster, is_full_pass)
                 .await?;
         }
         record.write(context, cluster).await?;
 
-        // Create and change rows in the brokers.
+        // Create and update the topics, consumer groups or users in the brokers.
         let failures = apply_changes(
             &*shared.brokers,
             kind,
@@ -344,22 +359,22 @@ impl<'a> MetadataPass<'a> {
 
         // Delete the names whose objects are gone, release the claims that are no longer used, and
         // record both.
-        let updated_names = record.names_mut(kind);
+        let all_recorded = record.names_mut(kind);
         let planned_from = [&declared[..], &refused];
         self.delete::<K>(
             key,
             plan.deletions,
             planned_from,
-            updated_names,
+            all_recorded,
             &mut brokers,
             &mut pending,
         )
         .await?;
         tenants::release(
-            &mut updated_names.claims,
+            &mut all_recorded.claims,
             &names,
             &declared,
-            &updated_names.notes,
+            &all_recorded.notes,
             &brokers,
         );
         record.write(context, cluster).await?;
@@ -386,11 +401,12 @@ impl<'a> MetadataPass<'a> {
         Ok(pending)
     }
 
-    /// Executes the planned deletions that the API server confirms, and removes their names from
-    /// `recorded`, `brokers` and `pending`. The names of unconfirmed or failed deletions are added
-    /// to `pending`.
+    /// Executes those planned deletions that the API server confirms, because the plan may rest on
+    /// outdated objects. Removes the deleted names from `recorded`, `brokers` and `pending`. The
+    /// names of unconfirmed or failed deletions are added to `pending`.
     ///
-    /// `planned_from` are the admitted and the refused objects that the plan has seen.
+    /// `planned_from` has the two lists of objects from which the plan was made: the admitted
+    /// objects and the refused objects.
     async fn delete<K: KubeMetadataResource>(
         &self,
         key: &MetadataSetKey,
@@ -402,9 +418,9 @@ impl<'a> MetadataPass<'a> {
     ) -> Result<(), Error> {
         let context = &*self.shared.context;
 
-        // A removed group that is added again with its old volumes would bring a deleted user back.
-        // As long as such volumes exist, keep the user's note, so that the user would be deleted
-        // again.
+        // A *note* in `recorded` says that a name must be deleted once its object is gone. A
+        // removed broker group that returns with its old volumes would bring a deleted user back.
+        // As long as such volumes exist, keep the user's note, so that the user is deleted again.
         let keeps_notes = K::KIND == MetadataResourceKind::User
             && !deletions.is_empty()
             && deletion::has_kept_volumes(context, self.cluster).await?;
@@ -439,11 +455,11 @@ impl<'a> MetadataPass<'a> {
         Ok(())
     }
 
-    /// Returns the new status of each object, and completes the Secrets of the users that are
-    /// ready.
+    /// Returns the new status of each object. For each user that is ready, also completes the
+    /// user's Secret.
     ///
-    /// Only the first `object_count` entries of `declared` have objects, and so get a status.
-    /// `refused` are the objects of tenants that were not admitted.
+    /// Only the first `object_count` entries of `declared` stand for Kubernetes objects, and so get
+    /// a status. `refused` are the objects that their tenants' grants do not allow.
     async fn build_statuses<'o, K: KubeMetadataResource>(
         &self,
         declared: &'o [DesiredMetadata],
@@ -460,8 +476,8 @@ impl<'a> MetadataPass<'a> {
             topics::status(K::KIND, object, owners, brokers, failures, &time)
         };
 
-        // A refused object gets its status as if no name had an owner, so that its tenant does not
-        // learn whether somebody else uses the name.
+        // The status of a refused object is computed as if no name had an owner. So its tenant does
+        // not learn whether somebody else uses the object's name.
         let no_owners = BTreeMap::new();
         let mut statuses = Vec::from_iter(
             refused
@@ -472,8 +488,8 @@ impl<'a> MetadataPass<'a> {
         for object in &declared[..object_count] {
             let mut status = status_of(object, &owners);
             if status.is_ready() {
-                // This does nothing except for users. If a user's Secret cannot be written, the
-                // status reports that problem instead of being ready.
+                // `publish` writes a user's Secret, and does nothing for other kinds. If the Secret
+                // cannot be written, the status reports that problem instead of being ready.
                 let result = users.publish(context, object, &mut status).await;
                 if result.is_err() {
                     let mut failed_object = object.clone();
@@ -537,8 +553,9 @@ fn check_accounts(
     }
 }
 
-/// Reads the rows with these names from each broker group in the cluster's status, and marks the
-/// group that is being removed. If `names` is empty, no broker is queried.
+/// Reads the topics, consumer groups or users with these `names` from each broker group in the
+/// cluster's status. Each result also says whether its broker group is being removed, and whether
+/// the status is outdated. If `names` is empty, no broker is queried.
 async fn read_brokers(
     shared: &MetadataReconcileContext,
     cluster: &RocketCluster,
@@ -557,11 +574,11 @@ async fn read_brokers(
     let requests = masters
         .iter()
         .map(|(name, master)| read_group(&*shared.brokers, kind, name, master, declared, names));
-    let mut brokers = future::join_all(requests).await;
+    let mut broker_groups = future::join_all(requests).await;
 
-    // The list of groups is outdated if the status does not reflect the spec yet. Comparing
-    // generations is not enough: after a failed reconcile, the status has the new generation, but
-    // still the old groups.
+    // The status has an outdated list of broker groups if it does not reflect the spec yet.
+    // Comparing generations is not enough: after a failed reconcile, the status has the new
+    // generation, but still the old groups.
     let lacks_a_group = cluster
         .spec
         .broker
@@ -569,12 +586,12 @@ async fn read_brokers(
         .iter()
         .any(|name| !masters.contains_key(name.as_str()));
     let is_outdated = status.observed_generation != cluster.metadata.generation || lacks_a_group;
-    for broker in &mut brokers {
+    for broker in &mut broker_groups {
         broker.is_outdated = is_outdated;
         broker.is_leaving = status
             .scale_in
             .as_ref()
-            .is_some_and(|row| row.group == broker.name);
+            .is_some_and(|scale_in| scale_in.group == broker.name);
     }
-    brokers
+    broker_groups
 }

@@ -176,7 +176,8 @@ pub(super) struct UserAccounts {
 }
 
 impl UserAccounts {
-    /// Gives `users` the names and passwords of their accounts, and creates the missing Secrets.
+    /// Sets the name and the password of each of `users` to those of its current account in the
+    /// brokers. Creates the missing Secrets.
     ///
     /// Each password renewal creates a new account, so the user `billing` may be renamed to
     /// `billing@2` here.
@@ -192,6 +193,8 @@ impl UserAccounts {
             ca: None,
         };
         let mut user_accounts = Self::default();
+
+        // The cluster's initial user has an account, but no RocketUser object.
         user_accounts
             .without_object
             .extend(reconciler.initial_user().await?);
@@ -203,17 +206,18 @@ impl UserAccounts {
         let owners = topics::owners(&all_users);
         let mut current_accounts = HashMap::new();
         for user in users.iter_mut() {
-            // If several objects have the same name, only the one that takes effect gets a Secret.
+            // If several RocketUser objects declare the same user name, only the owner of that name
+            // gets a Secret. A placeholder for an unreadable object gets none.
             if owners[&*user.name].id() == user.id() && !user.is_placeholder {
                 current_accounts.insert(
                     user.name.clone(),
-                    user_accounts.add(&reconciler, user).await?,
+                    user_accounts.prepare_user(&reconciler, user).await?,
                 );
             }
         }
 
-        // Rename every object to its current account, including duplicates, so that objects with
-        // the same name still conflict.
+        // Give every user the name of its current account. This includes the objects that do not
+        // own their user name, so that they still conflict with the owner.
         for user in users {
             if let Some(account) = current_accounts.get(&user.name) {
                 user.name.clone_from(account);
@@ -225,8 +229,9 @@ impl UserAccounts {
     /// Loads and updates the Secret of a user, sets the user's password from it, and records the
     /// user's earlier accounts. Returns the name of the current account.
     ///
-    /// A problem with a Secret is normally stored in `user.problem`, and is not an error.
-    async fn add(
+    /// A problem with a Secret that concerns only this user is stored in `user.problem`, and is not
+    /// returned as an error.
+    async fn prepare_user(
         &mut self,
         reconciler: &UserSecretReconciler<'_>,
         user: &mut DesiredMetadata,
@@ -234,39 +239,41 @@ impl UserAccounts {
         let origin_result = reconciler.password_origin(user).await;
         let origin = note_problem(user, origin_result)?.unwrap_or(PasswordOrigin::Unavailable);
         let load_result = reconciler.load(user, &origin).await;
-        let Some(mut secret) = note_problem(user, load_result)?.flatten() else {
-            // Without a usable Secret, the user keeps the current and the previous account that its
-            // status records.
+        // There is no Secret if loading has failed, or if no password is available to create one.
+        let usable_secret = note_problem(user, load_result)?.flatten();
+        let Some(mut secret) = usable_secret else {
+            // Without a usable Secret, keep the accounts that the user's status records: the
+            // current account and the previous one.
             let applied_account = user.credentials().map(|credentials| &credentials.username);
             let account = applied_account.unwrap_or(&user.name).clone();
-            let previous = user.previous_account(&account, &now());
+            let previous_account = user.previous_account(&account, &now());
             self.without_object
-                .extend(previous.map(|name| user.for_account(&name)));
+                .extend(previous_account.map(|name| user.for_account(&name)));
             return Ok(account);
         };
 
-        // A pending renewal has a new account that is not in the Secret yet. The brokers get that
-        // account first.
+        // During a password renewal, `update` returns the new account if the brokers must get it
+        // before the Secret does. That pending account then counts as the current account.
         let update_result = reconciler.update(user, &mut secret, &origin).await;
         let renewal = note_problem(user, update_result)?.flatten();
         let data = renewal.as_ref().unwrap_or(&secret.data);
         let account = data[USERNAME].clone();
         user.set_password(&data[PASSWORD]);
 
-        // The previous account stays valid during the overlap. While a renewal is pending, that is
-        // the account that is still in the Secret.
-        let previous = match renewal {
+        // After a renewal, the previous account stays valid for an overlap period. While the
+        // renewal is pending, the previous account is the one that is still in the Secret.
+        let previous_account = match renewal {
             Some(_) => Some(secret.data[USERNAME].clone()),
             None => user.previous_account(&account, &now()),
         };
         self.without_object
-            .extend(previous.as_ref().map(|name| user.for_account(name)));
+            .extend(previous_account.as_ref().map(|name| user.for_account(name)));
         self.superseded.extend(accounts::predecessors(&account));
 
         let prepared = PreparedUser {
             secret,
             renewal,
-            previous,
+            previous: previous_account,
         };
         self.prepared.insert(user.id(), prepared);
         Ok(account)
@@ -379,8 +386,8 @@ impl UserSecretReconciler<'_> {
         )
     }
 
-    /// Finds out where the password of a user comes from: it is generated, or provided in the
-    /// Secret that `passwordSecretRef` names.
+    /// Finds out where the password of a user comes from. The operator generates the password,
+    /// unless `passwordSecretRef` names a Secret that provides it.
     ///
     /// If that Secret or its key is missing, sets `user.problem` and returns `Unavailable`. An
     /// invalid password is an error.
@@ -395,17 +402,20 @@ impl UserSecretReconciler<'_> {
             format!("{name}/{key}"),
         );
 
-        // Use the cache only if the user's account already has the password generation that the
-        // spec asks for. A renewal must get the latest password.
-        let generation = user.options.renewal.generation;
-        let has_current_generation = user
-            .credentials()
-            .is_some_and(|credentials| accounts::split(&credentials.username).1 >= generation);
-        if has_current_generation && let Some(cached) = cache.get(&cache_key) {
+        // Each password renewal raises the *generation* of the user's account. Use the cache only
+        // if the account already has the generation that the spec asks for, because a renewal must
+        // use the latest password in the Secret.
+        let desired_generation = user.options.renewal.generation;
+        let has_desired_generation = user.credentials().is_some_and(|credentials| {
+            let (_, account_generation) = accounts::split(&credentials.username);
+            account_generation >= desired_generation
+        });
+        if has_desired_generation && let Some(cached) = cache.get(&cache_key) {
             return Ok(PasswordOrigin::Provided(cached.data[key].clone()));
         }
 
-        // Read the Secret, and cache only the key with the password.
+        // Read the Secret, and cache only its password entry. If the Secret or the entry is
+        // missing, `complaint` says so.
         let complaint = match self.get(&user.namespace, name).await? {
             Some(live_secret) => {
                 let mut secret = UserSecret::new(cache_key, &user.namespace, &live_secret);
@@ -426,27 +436,29 @@ impl UserSecretReconciler<'_> {
         Ok(PasswordOrigin::Unavailable)
     }
 
-    /// Returns the Secret that the operator writes for a user, after creating it if it does not
-    /// exist. Returns `None` if it would have to be created, but there is no password for it.
+    /// Returns the Secret that the operator writes for a user, and creates it if it does not exist.
+    /// Returns `None` if the Secret has to be created, but no password is available.
     ///
-    /// Fails if the Secret holds another user's account, or one that a renewal has replaced.
+    /// Fails if the Secret holds the account of another user, or an account that a password renewal
+    /// has replaced.
     async fn load(
         &self,
         user: &DesiredMetadata,
         origin: &PasswordOrigin,
     ) -> Result<Option<UserSecret>, Error> {
         let context = &*self.shared.context;
-        let name = user.secret.clone().unwrap_or_default();
-        let key = (user.uid.clone().unwrap_or_default(), name.clone());
+        let secret_name = user.secret.clone().unwrap_or_default();
+        let cache_key = (user.uid.clone().unwrap_or_default(), secret_name.clone());
 
-        // Bypass the cache if its copy is older than the spec or the status. A renewal may have
-        // reached the real Secret in the meantime, and must not be repeated with another password.
+        // Each password renewal creates a new generation of the user's account. Bypass the cache if
+        // the cached Secret has an older generation than the spec or the status. The real Secret
+        // may already be renewed, and must not be renewed again with another password.
         let is_current = |s: &UserSecret| !s.lacks_renewal(user) && s.successor(user).is_none();
-        if let Some(cached) = context.passwords.get(&key).filter(is_current) {
+        if let Some(cached) = context.passwords.get(&cache_key).filter(is_current) {
             return Ok(Some(cached));
         }
 
-        let Some(secret) = self.read_or_create(user, key, origin).await? else {
+        let Some(secret) = self.read_or_create(user, cache_key, origin).await? else {
             return Ok(None);
         };
 
@@ -454,19 +466,20 @@ impl UserSecretReconciler<'_> {
         let username = secret.data.get(USERNAME);
         let generation = username.map_or(1, |account| accounts::split(account).1);
         security::check_user_named(&accounts::name(&user.name, generation), &secret.data)
-            .map_err(|problem| secrets::unusable(&name, &problem))?;
-        if let Some(current) = secret.successor(user) {
-            let problem = format!("its account was replaced by {current}: delete the Secret");
-            return Err(secrets::unusable(&name, &problem));
+            .map_err(|problem| secrets::unusable(&secret_name, &problem))?;
+        if let Some(current_account) = secret.successor(user) {
+            let problem =
+                format!("its account was replaced by {current_account}: delete the Secret");
+            return Err(secrets::unusable(&secret_name, &problem));
         }
 
         context.passwords.insert(&secret);
         Ok(Some(secret))
     }
 
-    /// Reads the Secret of a user from the API server. Creates it if it is missing, and replaces
-    /// its content if it is left over from a deleted user. Returns `None` if either is needed but
-    /// no password is available.
+    /// Reads the Secret of a user from the API server. A missing Secret is created. A Secret that
+    /// is left over from a deleted user gets new content. Both cases need a password, and return
+    /// `None` if no password is available.
     ///
     /// Fails if the Secret exists and the operator has not created it.
     async fn read_or_create(
@@ -476,7 +489,7 @@ impl UserSecretReconciler<'_> {
         origin: &PasswordOrigin,
     ) -> Result<Option<UserSecret>, Error> {
         let namespace = &user.namespace;
-        let name = key.1.clone();
+        let (_, name) = key.clone();
 
         let Some(existing) = self.get(namespace, &name).await? else {
             let Some((metadata, data)) = self.build(user, &name, origin).await? else {
@@ -484,7 +497,7 @@ impl UserSecretReconciler<'_> {
             };
             secrets::create(&self.api(namespace), metadata, secrets::BASIC, data).await?;
 
-            // Read it back, to get its resource version.
+            // Read the new Secret back, to get its resource version.
             let created = self.get(namespace, &name).await?.unwrap_or_default();
             return Ok(Some(UserSecret::new(key, namespace, &created)));
         };
@@ -554,10 +567,12 @@ impl UserSecretReconciler<'_> {
             ..ObjectMeta::default()
         };
 
-        // If the status records an account, this object had a Secret before, and somebody has
-        // deleted it. Applications still use the old password, so recover it from the brokers. Only
-        // the status can show that the account belongs to this object, so no other account is
-        // recovered.
+        // If the user's status records an account, the user had a Secret before, and somebody has
+        // deleted that Secret. Applications still use the old password, so recover it from the
+        // brokers.
+        //
+        // An account that the status does not record may belong to somebody else, so its password
+        // is never recovered.
         if let Some(credentials) = user.credentials() {
             let recovery_result = self.recover_password(&credentials.username).await;
             let recovered = recovery_result.map_err(|why| {
@@ -570,25 +585,27 @@ impl UserSecretReconciler<'_> {
             data.extend(recovered.map(|password| (PASSWORD.to_owned(), password)));
         }
 
-        // A certificate that cannot be issued is ignored here, because `update` runs next and
-        // reports it.
+        // Ignore a failure to issue the client certificate. `update` runs next, and reports that
+        // failure.
         self.add_connection(user, &mut data).ok();
         Ok(Some((metadata, data)))
     }
 
     /// Brings the password, addresses and certificates in a user's Secret up to date.
     ///
-    /// If the spec asks for a renewal with an overlap, returns the new account's name and password
-    /// instead of writing them. They have to reach the brokers before the Secret.
+    /// A password *renewal* creates a new account. With an *overlap*, the old account stays valid
+    /// for a while, and the new account must reach the brokers before it is written to the Secret.
+    /// In that case, this function returns the new account's name and password instead of writing
+    /// them. Otherwise it returns `None`.
     async fn update(
         &self,
         user: &mut DesiredMetadata,
         secret: &mut UserSecret,
         origin: &PasswordOrigin,
     ) -> Result<Option<SecretData>, Error> {
-        let name = secret.key.1.clone();
+        let (_, secret_name) = secret.key.clone();
         let mut data = secret.data.clone();
-        let mut renewal = None;
+        let mut new_account = None;
 
         let needs_renewal = secret.lacks_renewal(user);
         match (origin, needs_renewal) {
@@ -597,35 +614,37 @@ impl UserSecretReconciler<'_> {
                 let message = "spec.passwordRenewal waits for another password in the Secret of spec.passwordSecretRef";
                 user.problem = Some(MetadataProblem::WaitsForSecret(message.to_owned()));
             }
-            (_, true) => renewal = origin.new_account(user)?,
-            // Without a renewal, a provided password replaces that of the current account.
+            (_, true) => new_account = origin.new_account(user)?,
+            // Without a renewal, a provided password replaces the password of the current account.
             (PasswordOrigin::Provided(password), false) => {
                 data.insert(PASSWORD.to_owned(), password.clone());
             }
             (_, false) => {}
         }
 
-        // Without an overlap period, the old password is revoked at once. Write the new one to the
+        // Without an overlap, the old password is revoked at once. So write the new account to the
         // Secret now, instead of waiting until every broker has it.
         if !user.options.has_overlap() {
-            data.extend(renewal.take().into_iter().flatten());
+            data.extend(new_account.take().into_iter().flatten());
         }
 
-        // Write the other changes even if no certificate can be issued, and report that afterwards.
+        // If no client certificate can be issued, write the other changes first, and report the
+        // failure afterwards.
         let certificate_result = self.add_connection(user, &mut data);
         if data != secret.data {
             let context = &*self.shared.context;
-            let metadata = ObjectMeta::default();
-            secret.replace(context, metadata, data).await?;
+            let no_metadata_changes = ObjectMeta::default();
+            secret.replace(context, no_metadata_changes, data).await?;
         }
-        certificate_result.map_err(|problem| secrets::unusable(&name, &problem))?;
-        Ok(renewal)
+        certificate_result.map_err(|problem| secrets::unusable(&secret_name, &problem))?;
+        Ok(new_account)
     }
 
-    /// Sets the addresses, the trusted CAs and the client certificate in `data`. An error says why
-    /// the certificate cannot be issued; the other values are set anyway.
+    /// Sets what a client needs to connect in the Secret content `data`: the cluster's addresses,
+    /// the trusted CAs and the client certificate. An error says why the certificate cannot be
+    /// issued; the other values are set anyway.
     fn add_connection(&self, user: &DesiredMetadata, data: &mut SecretData) -> Result<(), String> {
-        let cluster = self.cluster.name_any();
+        let cluster_name = self.cluster.name_any();
         let now_seconds = now().0.as_second();
         data.extend(security::binding(self.cluster.status.as_ref()));
 
@@ -637,28 +656,37 @@ impl UserSecretReconciler<'_> {
                 Ok(())
             }
             Some(ca) if secrets::is_current(ca, data, now_seconds) => Ok(()),
-            Some(ca) => security::issue_client_certificate(&cluster, &user.name, ca, now_seconds)
-                .map(|certificate| data.extend(certificate))
-                .map_err(|error| format!("the CA cannot sign a client certificate: {error}")),
+            Some(ca) => {
+                security::issue_client_certificate(&cluster_name, &user.name, ca, now_seconds)
+                    .map(|certificate| data.extend(certificate))
+                    .map_err(|error| format!("the CA cannot sign a client certificate: {error}"))
+            }
             None => Err(format!(
-                "spec.clientCertificate needs the operator's own CA: remove it, or give the RocketCluster {cluster} spec.security.tls without secretRef"
+                "spec.clientCertificate needs the operator's own CA: remove it, or give the RocketCluster {cluster_name} spec.security.tls without secretRef"
             )),
         };
 
-        // Clients trust our own CAs and those that the operator's client trusts. The latter include
-        // the CAs of both Secrets while the servers move to another TLS Secret.
-        let cas_in_use = self.shared.context.clients.trust(&self.namespace, &cluster);
+        // The user's clients must trust the cluster's own CAs, and the CAs that the operator trusts
+        // when it connects to the cluster. While the servers switch to another TLS Secret, the
+        // operator trusts the CAs of both the old and the new Secret.
+        let cas_trusted_by_operator = self
+            .shared
+            .context
+            .clients
+            .trust(&self.namespace, &cluster_name);
         let own_cas = self.ca.as_ref().map(authority::trust_bundle);
-        match security::merge_bundles(own_cas.into_iter().chain(cas_in_use)) {
+        match security::merge_bundles(own_cas.into_iter().chain(cas_trusted_by_operator)) {
             Some(trusted) => data.insert(CA_CERTIFICATE.to_owned(), trusted),
             None => data.remove(CA_CERTIFICATE),
         };
         certificate_result
     }
 
-    /// Asks each master in turn for the password of an account, and returns the first one found.
-    /// Returns `None` if all masters have answered and none has it, and an error if one that might
-    /// have it could not be queried.
+    /// Asks each master in turn for the password of an account, and returns the first password
+    /// found.
+    ///
+    /// Returns `None` if all masters have answered and none has the password. Fails if no password
+    /// was found and some master could not be queried.
     async fn recover_password(&self, account: &str) -> Result<Option<String>, String> {
         let status = self.cluster.status.clone().unwrap_or_default();
         let names = BTreeSet::from([account.to_owned()]);
@@ -680,8 +708,8 @@ impl UserSecretReconciler<'_> {
                     let password_field = rows
                         .get(account)
                         .and_then(|row| row.as_user()?.info.password.as_deref());
-                    // Skip an empty password, which a restore leaves if it cannot decrypt the real
-                    // one.
+                    // Skip an empty password. A restore from a backup leaves the password empty if
+                    // it cannot decrypt it.
                     if let Some(password) = password_field.filter(|password| !password.is_empty()) {
                         return Ok(Some(password.to_owned()));
                     }
@@ -689,6 +717,9 @@ impl UserSecretReconciler<'_> {
                 Err(why) => last_failure = Some(why),
             }
         }
-        last_failure.map_or(Ok(None), Err)
+        match last_failure {
+            Some(why) => Err(why),
+            None => Ok(None),
+        }
     }
 }

@@ -122,7 +122,7 @@ async fn measure(
 
     // Start the workers only when all clients are connected. Otherwise the first workers would run
     // before the warm-up, and their messages would not be counted.
-    let mut tasks: JoinSet<_> = connect_workers(load, address, kind)
+    let mut workers: JoinSet<_> = connect_workers(load, address, kind)
         .await?
         .into_iter()
         .map(|worker| worker.run(kind, Arc::clone(&shared)))
@@ -133,6 +133,8 @@ async fn measure(
     let client_pid = std::process::id();
     let client_cpu_before = process::cpu_seconds(client_pid)?;
     let broker_cpu_before = cpu_of(&load.broker_pids)?;
+
+    // Discard the statistics of the warm-up.
     *shared.stats.lock() = LoadGeneratorStats::new()?;
     let started_at = Instant::now();
     let _ = tokio::time::timeout(load.duration, shared.limit_reached.notified()).await;
@@ -144,11 +146,11 @@ async fn measure(
         .map(|(after, before)| after - before);
     let stats = std::mem::replace(&mut *shared.stats.lock(), LoadGeneratorStats::new()?);
 
-    // Stop the workers, and return their errors. It is no error if they do not stop in time,
-    // because a long poll may still be waiting.
+    // Stop the workers, and fail if one of them has failed. A worker that does not stop in time is
+    // not an error, because it may still be waiting in a long poll.
     shared.stopped.store(true, Ordering::Relaxed);
     let join_workers = async {
-        while let Some(worker_result) = tasks.join_next().await {
+        while let Some(worker_result) = workers.join_next().await {
             worker_result??;
         }
         Ok::<_, anyhow::Error>(())
@@ -186,6 +188,8 @@ impl GrpcBenchWorker {
         let mut message_number = self.first_message_number;
         while !shared.stopped.load(Ordering::Relaxed) {
             let started_at = Instant::now();
+
+            // A successful result is the number of messages that were sent or received.
             let result = match kind {
                 GrpcBenchWorkloadKind::Send { .. } => {
                     let tag_and_keys = ("TagA".to_owned(), Vec::new());
@@ -368,19 +372,22 @@ impl GrpcBenchClient {
         Ok(request.body(())?)
     }
 
-    /// Calls a method with one request, and returns all its responses.
+    /// Calls a gRPC method with one request message, and returns all response messages.
     async fn call<Q: prost::Message, A: prost::Message + Default>(
         &self,
         method: &str,
         message: &Q,
     ) -> Result<Vec<A>> {
-        let mut requests = self.requests.clone().ready().await?;
-        let (response, mut request_stream) = requests.send_request(self.request(method)?, false)?;
-        request_stream.send_data(with_prefix(message)?, true)?;
+        // The boolean arguments say whether the request stream ends. It ends after the only message.
+        let mut sender = self.requests.clone().ready().await?;
+        let (response, mut request_stream) = sender.send_request(self.request(method)?, false)?;
+        request_stream.send_data(with_length_prefix(message)?, true)?;
 
         // gRPC reports a failure in the trailers, or in the headers if the response has no body.
         let response = response.await?;
         let header_failure = failure_reason(response.headers());
+
+        // Decode the response messages, which may span several chunks of the body.
         let mut body = response.into_body();
         let mut bytes = BytesMut::new();
         let mut responses = Vec::new();
@@ -388,8 +395,8 @@ impl GrpcBenchClient {
             let chunk = chunk?;
             body.flow_control().release_capacity(chunk.len())?;
             bytes.extend_from_slice(&chunk);
-            while let Some(response) = take(&mut bytes)? {
-                responses.push(response);
+            while let Some(response_message) = take(&mut bytes)? {
+                responses.push(response_message);
             }
         }
 
@@ -454,7 +461,7 @@ impl GrpcBenchClient {
         let mut requests = self.requests.clone().ready().await?;
         let (response, mut request_stream) =
             requests.send_request(self.request("Telemetry")?, false)?;
-        request_stream.send_data(with_prefix(&report)?, false)?;
+        request_stream.send_data(with_length_prefix(&report)?, false)?;
 
         let response = response.await?;
         if let Some(reason) = failure_reason(response.headers()) {
@@ -485,7 +492,7 @@ fn failure_reason(headers: &http::HeaderMap) -> Option<String> {
     ))
 }
 
-fn with_prefix(message: &impl prost::Message) -> Result<Bytes> {
+fn with_length_prefix(message: &impl prost::Message) -> Result<Bytes> {
     let length = message.encoded_len();
     let mut bytes = BytesMut::with_capacity(PREFIX_LEN + length);
     bytes.put_u8(0);
@@ -515,7 +522,7 @@ mod tests {
     #[test]
     fn a_message_is_taken_when_it_is_whole() {
         let status = Status::new(code::OK, "fine");
-        let written = with_prefix(&status).unwrap();
+        let written = with_length_prefix(&status).unwrap();
         let mut bytes = BytesMut::from(&written[..written.len() - 1]);
         assert_eq!(take::<Status>(&mut bytes).unwrap(), None);
         bytes.put_u8(written[written.len() - 1]);

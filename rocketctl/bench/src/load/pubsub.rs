@@ -298,21 +298,23 @@ impl<'a> PubSubGenerator<'a> {
             generator.connections.push(connection);
         }
 
-        // Create a subscription for each queue and group, and ask for the end of its queue. The
-        // subscriptions use the consumers' connections in turn. The slot number of a request is the
-        // index of its subscription.
-        for (topic, name) in generator.topics.iter().enumerate() {
-            for queue in 0..load.queues {
+        // Create a subscription for each queue and consumer group, and ask for the end offset of
+        // its queue. The subscriptions are spread round-robin over the consumers' connections. Each
+        // request carries the index of its subscription as its slot number, so that the response
+        // can be matched to the subscription.
+        for (topic_index, topic_name) in generator.topics.iter().enumerate() {
+            for queue_id in 0..load.queues {
                 for consumer_group in 0..subscribers.consumer_groups {
-                    let index = generator.subscriptions.len();
-                    let connection = load.connections + index % subscribers.connections;
-                    let out = &mut generator.connections[connection].output;
-                    let fields = format_args!(r#""topic":"{name}","queueId":"{queue}""#);
-                    write_request(out, GET_MAX_OFFSET, index as u32, fields, &[]);
+                    let subscription_index = generator.subscriptions.len();
+                    let connection_index =
+                        load.connections + subscription_index % subscribers.connections;
+                    let out = &mut generator.connections[connection_index].output;
+                    let fields = format_args!(r#""topic":"{topic_name}","queueId":"{queue_id}""#);
+                    write_request(out, GET_MAX_OFFSET, subscription_index as u32, fields, &[]);
                     generator.subscriptions.push(Subscription {
                         consumer_group,
-                        topic,
-                        queue,
+                        topic: topic_index,
+                        queue: queue_id,
                         offset: None,
                     });
                 }
@@ -322,8 +324,8 @@ impl<'a> PubSubGenerator<'a> {
             generator.flush(index)?;
         }
 
-        // Wait for the end offsets. When `poll` handles a response, it also sends the first pull of
-        // that subscription.
+        // Wait for the end offsets. When `poll` receives the end offset for a subscription, it also
+        // sends that subscription's first pull.
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         while generator
             .subscriptions
@@ -449,14 +451,14 @@ impl<'a> PubSubGenerator<'a> {
         Ok(())
     }
 
-    /// Handles a response on a consumer's connection: records the delivery of its messages, and
-    /// appends the subscription's next pull to the connection's output.
+    /// Handles a response on a consumer's connection. Records the delivery of the messages in the
+    /// response, and appends the subscription's next pull to the connection's output.
     ///
-    /// The response is to a pull, or to the GET_MAX_OFFSET request with which a subscription
-    /// starts. Its slot number is the index of the subscription.
+    /// The response answers either a pull, or the GET_MAX_OFFSET request with which a subscription
+    /// starts. The slot number of that request is the index of the subscription.
     fn handle_consumer_response(
         &mut self,
-        connection: usize,
+        connection_index: usize,
         response: &BenchResponseView<'_>,
         now: Instant,
     ) -> Result<()> {
@@ -476,28 +478,29 @@ impl<'a> PubSubGenerator<'a> {
             .subscriptions
             .get_mut(subscription_index as usize)
             .context("a response without a pull")?;
-        // Read the offset of the next pull. A subscription without an offset is waiting for the
-        // response to GET_MAX_OFFSET, which has it in another field.
-        let field = if subscription.offset.is_some() {
+        // Read the offset of the next pull. A subscription that has no offset yet was waiting for
+        // the response to GET_MAX_OFFSET, which names the field differently than a pull response
+        // does.
+        let offset_field = if subscription.offset.is_some() {
             "nextBeginOffset"
         } else {
             "offset"
         };
         let offset = response
-            .field(field)
-            .with_context(|| format!("no {field} in {}", response.header_text()))?;
+            .field(offset_field)
+            .with_context(|| format!("no {offset_field} in {}", response.header_text()))?;
         subscription.offset = Some(offset);
 
-        // Pull from that offset, and commit it.
+        // Pull from that offset. The same request also commits the offset.
         let topic = &self.topics[subscription.topic];
         let queue = subscription.queue;
-        let prefix = &self.load.consumer_group;
-        let group = subscription.consumer_group;
+        let group_prefix = &self.load.consumer_group;
+        let group_number = subscription.consumer_group;
         let fields = format_args!(
-            r#""consumerGroup":"{prefix}{group}","topic":"{topic}","queueId":"{queue}","queueOffset":"{offset}","maxMsgNums":"32","sysFlag":"{PULL_FLAGS}","commitOffset":"{offset}","suspendTimeoutMillis":"{LONG_POLL_MS}","subscription":"*","subVersion":"0","expressionType":"TAG""#
+            r#""consumerGroup":"{group_prefix}{group_number}","topic":"{topic}","queueId":"{queue}","queueOffset":"{offset}","maxMsgNums":"32","sysFlag":"{PULL_FLAGS}","commitOffset":"{offset}","suspendTimeoutMillis":"{LONG_POLL_MS}","subscription":"*","subVersion":"0","expressionType":"TAG""#
         );
         write_request(
-            &mut self.connections[connection].output,
+            &mut self.connections[connection_index].output,
             PULL_MESSAGE,
             subscription_index,
             fields,

@@ -85,18 +85,20 @@ pub(crate) struct QuotaRow {
     exhausted_on: Vec<String>,
 }
 
-/// Builds a row for each limit of the users, topics and groups with these names, in the order of
-/// `names`. A limit that differs between brokers gets a row for each value.
+/// Builds a row for each quota limit of the users, topics and groups that are listed in `names`.
+/// The rows follow the order of `names`. If the brokers have different values for a limit, each
+/// value gets its own row.
 pub(crate) fn quota_rows(names: &[String], brokers: &[BrokerQuotas<'_>]) -> Vec<QuotaRow> {
     let mut rows = BTreeMap::new();
     for broker_quotas in brokers {
         for &(scope, name, quota) in &broker_quotas.quotas {
-            let Some(position) = names.iter().position(|shown| shown == name) else {
+            let Some(name_index) = names.iter().position(|listed| listed == name) else {
                 continue;
             };
             for (kind, limit) in quota.limits() {
-                // Brokers with the same limit share a row. The key also orders the rows.
-                let key = (position, scope, kind as u8, limit);
+                // Brokers with the same limit get the same key, so they share a row. The rows are
+                // sorted by this key.
+                let key = (name_index, scope, kind as u8, limit);
                 let row = rows.entry(key).or_insert_with(|| QuotaRow {
                     name: name.to_owned(),
                     scope,

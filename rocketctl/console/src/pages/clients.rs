@@ -41,11 +41,14 @@ pub(crate) struct ProducerRow {
     pub(crate) brokers: Vec<String>,
 }
 
-/// All producers, by group, without the internal group of Java clients. `tables` has the response
-/// of each broker, by broker name. A producer that is connected to several brokers gets one row.
+/// Returns a row for each producer, by producer group. A producer that is connected to several
+/// brokers gets one row. The group that Java clients use internally is left out.
+///
+/// `tables` has the producer table of each broker, by broker name.
 pub(crate) fn producers(
     tables: &BTreeMap<String, &ProducerTableInfo>,
 ) -> BTreeMap<String, Vec<ProducerRow>> {
+    // The inner maps are keyed by client id.
     let mut rows_by_group: BTreeMap<String, BTreeMap<String, ProducerRow>> = BTreeMap::new();
     for (broker, table) in tables {
         for (group, producers) in &table.data {

@@ -145,8 +145,8 @@ pub(crate) struct ClusterPageBrokerRow {
     pub(crate) answers: bool,
 }
 
-/// Builds the row of one broker. If the broker has not answered, the row has only its identity,
-/// its role and the failure.
+/// Builds the row of one broker. If the broker has not answered the status request, the row shows
+/// only the broker's id, address and role, and why the request failed.
 fn broker_row(
     id: i64,
     address: &str,
@@ -204,21 +204,21 @@ pub(crate) fn page(
     page.groups
         .sort_by(|a, b| (&a.cluster, &a.name).cmp(&(&b.cluster, &b.name)));
 
-    // Sums a rate over the masters. The sum is `None` if the rate of one master is unknown.
-    let sum_over_masters = |figure: fn(&ClusterPageBrokerRow) -> Option<f64>| {
+    // Sums a rate over the masters. The sum is `None` if the rate of any master is unknown.
+    let sum_over_masters = |rate_of: fn(&ClusterPageBrokerRow) -> Option<f64>| {
         page.groups
             .iter()
             .map(|group| &group.brokers)
             .filter_map(|brokers| {
                 brokers
                     .iter()
-                    .find(|b| b.id == protocol::constants::MASTER_ID)
+                    .find(|broker| broker.id == protocol::constants::MASTER_ID)
             })
-            .map(figure)
+            .map(rate_of)
             .sum()
     };
-    // If no broker is registered, the rates remain unknown instead of zero, because brokers may
-    // still serve the clients that know them.
+    // If no broker is registered, leave the rates unknown instead of showing zero. Unregistered
+    // brokers may still be serving clients that know their addresses.
     if !page.groups.is_empty() {
         page.in_per_second = sum_over_masters(|broker| broker.in_per_second);
         page.out_per_second = sum_over_masters(|broker| broker.out_per_second);
@@ -260,10 +260,10 @@ fn group_row(
     reports: &BTreeMap<String, CachedAdminResponse<BrokerStatusReport>>,
 ) -> BrokerGroupRow {
     let report_of = |address: &String| reports.get(address)?.value.as_ref();
-    let master = group.broker_addrs.get(&protocol::constants::MASTER_ID);
-    let master_report = master.and_then(report_of);
+    let master_address = group.broker_addrs.get(&protocol::constants::MASTER_ID);
+    let master_report = master_address.and_then(report_of);
 
-    let no_response = CachedAdminResponse::default();
+    let missing_response = CachedAdminResponse::default();
     let mut brokers: Vec<ClusterPageBrokerRow> = group
         .broker_addrs
         .iter()
@@ -273,19 +273,19 @@ fn group_row(
                 *id,
                 address,
                 standing,
-                reports.get(address).unwrap_or(&no_response),
+                reports.get(address).unwrap_or(&missing_response),
             )
         })
         .collect();
 
-    // Adjust the roles and lags for display. Only dledger members have a term, so one term shows
-    // that this is a dledger group.
+    // Adjust the roles and lags for display. Only dledger members have a term, so the group uses
+    // dledger if any of its brokers has a term.
     let is_dledger = brokers.iter().any(|broker| broker.standing.term.is_some());
     let max_lag = master_report.and_then(|report| max_slave_lag(report, brokers.len()));
     for ClusterPageBrokerRow { standing, .. } in &mut brokers {
         if is_dledger {
-            // A member whose dledger status is missing has the role "master" or "slave". Show it as
-            // leader or follower, like the other members.
+            // A member that has not reported its dledger status has the role "master" or "slave".
+            // Show that member as leader or follower, like the other members.
             if standing.term.is_none() {
                 standing.role = if standing.role == "master" {
                     "leader"
@@ -294,8 +294,8 @@ fn group_row(
                 };
             }
         } else if let Some(max_lag) = max_lag {
-            // The lag is computed from responses of different ages, which under load overstates it.
-            // So cap it at the largest lag that the master reports.
+            // The lag is computed from two responses that were received at different times, so
+            // under load it is too high. Cap it at the largest lag that the master itself reports.
             standing.lag_bytes = standing.lag_bytes.map(|lag| lag.min(max_lag));
         }
     }
@@ -310,7 +310,7 @@ fn group_row(
     BrokerGroupRow {
         cluster: group.cluster.clone(),
         name: name.to_owned(),
-        has_master: master.is_some(),
+        has_master: master_address.is_some(),
         replicas: replicas.filter(|counts| counts.expected > 1),
         failover: BrokerGroupFailoverRow::of(&failover_statuses),
         brokers,

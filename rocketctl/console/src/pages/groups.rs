@@ -75,8 +75,8 @@ pub(crate) fn queues<'a>(
     queues
 }
 
-/// Summarizes the lag of a group, from the responses of all brokers. All figures are `None` if one
-/// broker has not responded.
+/// Summarizes the lag of a consumer group from the responses of all brokers. `rates` has the
+/// group's produce and consume rates. All figures are `None` if any broker has not responded.
 pub(crate) fn lag(
     progress: &[&CachedAdminResponse<BrokerConsumeProgress>],
     rates: ConsumerGroupTrend,
@@ -94,7 +94,7 @@ pub(crate) fn lag(
         .sum();
 
     // Collect how long the oldest unconsumed message has waited, for each queue and for the lite
-    // topics of each broker. The longest wait is unknown if the wait of any queue is.
+    // topics of each broker. If the wait of any queue is unknown, `wait_times_ms` is `None`.
     let queues = queues(progress.iter().copied());
     let lite_wait_times_ms = broker_progress
         .iter()
@@ -106,9 +106,9 @@ pub(crate) fn lag(
         .chain(lite_wait_times_ms)
         .collect();
 
-    // The lag changes by the produced rate minus the consumed rate. Lite topics have no such rates,
-    // so for them it comes from each broker's last two responses, if these are at least half a
-    // second apart.
+    // Compute how the lag changes per second. For ordinary queues, that is the produce rate minus
+    // the consume rate. Lite topics have no such rates, so compare their lag in each broker's last
+    // two responses instead. These responses must be at least half a second apart.
     let queue_rates = rates.produced_per_second.zip(rates.consumed_per_second);
     let lite_lag_changes = progress
         .iter()

@@ -47,16 +47,16 @@ pub(crate) struct RenderedMessageBody {
 
 /// Renders at most `max_bytes` of a message's body, after decompressing it.
 ///
-/// `requested_form` is `text` or `hex`. With any other value, the form is chosen by the content:
-/// indented JSON, text, or hex for binary data. A body that is not UTF-8 is always shown as hex,
-/// and one that cannot be decompressed is `unreadable`.
+/// `requested_form` is `text` or `hex`. With any other value, the content decides the form:
+/// indented JSON, text, or hex for binary data. A body that is not UTF-8 is always shown as hex. A
+/// body that cannot be decompressed gets the form `unreadable`.
 pub(crate) fn body(
     message: &MessageExt,
     requested_form: &str,
     max_bytes: usize,
 ) -> RenderedMessageBody {
     let compressed = message.sys_flag & protocol::message::sys_flag::COMPRESSED != 0;
-    let base = RenderedMessageBody {
+    let common_fields = RenderedMessageBody {
         size: message.body.len(),
         compressed,
         ..RenderedMessageBody::default()
@@ -75,25 +75,25 @@ pub(crate) fn body(
                     }
                 }
                 .to_owned(),
-                ..base
+                ..common_fields
             };
         }
     };
 
     let text = std::str::from_utf8(&content).ok();
-    let binary = text.is_none_or(|text| text.contains('\0'));
-    let cut = content.len() > max_bytes;
-    let base = RenderedMessageBody {
-        binary,
-        cut,
-        ..base
+    let is_binary = text.is_none_or(|text| text.contains('\0'));
+    let is_cut = content.len() > max_bytes;
+    let common_fields = RenderedMessageBody {
+        binary: is_binary,
+        cut: is_cut,
+        ..common_fields
     };
 
     // Valid UTF-8 that contains a NUL counts as binary, and is shown as text only on request.
     let prefers_text = match requested_form {
         "text" => true,
         "hex" => false,
-        _ => !binary,
+        _ => !is_binary,
     };
     match text {
         Some(text) if prefers_text => {
@@ -103,9 +103,10 @@ pub(crate) fn body(
                 text.trim_start().starts_with(['{', '['])
                     && serde_json::from_str::<IgnoredAny>(text).is_ok()
             };
-            let shows_json = requested_form != "text" && !cut && is_json();
+            let shows_json = requested_form != "text" && !is_cut && is_json();
 
-            // If indentation makes the document too long, it is shown as it was sent.
+            // If indentation makes the document too long, `indent` returns `None` and the document
+            // is shown as it was sent.
             let indented = shows_json
                 .then(|| indent(text, MAX_INDENTED * max_bytes))
                 .flatten();
@@ -114,7 +115,7 @@ pub(crate) fn body(
                 text: escape_control_chars(
                     &indented.unwrap_or_else(|| truncate(text, max_bytes).to_owned()),
                 ),
-                ..base
+                ..common_fields
             }
         }
         _ => {
@@ -124,7 +125,7 @@ pub(crate) fn body(
                 form: "hex",
                 text: hex(&content[..content.len().min(max_hex_bytes)]),
                 cut: content.len() > max_hex_bytes,
-                ..base
+                ..common_fields
             }
         }
     }

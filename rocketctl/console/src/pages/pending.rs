@@ -61,11 +61,14 @@ pub(crate) struct PendingTransactionsRow {
 pub(crate) type PendingStatsResult<'a> =
     Result<(&'a BrokerStatusReport, &'a PendingMessageStats), bool>;
 
-/// Builds the page from the name and the responses of each master. It sums timer messages by topic
-/// and delayed messages by level, and lists undecided transactions by broker.
+/// Builds the page of messages that are waiting for delivery. `brokers` has the name and the
+/// responses of each master.
+///
+/// The page sums timer messages by topic and delayed messages by level. It lists undecided
+/// transactions by broker.
 pub(crate) fn page(brokers: &[(String, PendingStatsResult<'_>)]) -> PendingMessagesPage {
-    // The number of timer messages by topic, and the delay and number of messages by level.
-    let mut counts_by_topic: BTreeMap<&str, i64> = BTreeMap::new();
+    let mut timer_counts_by_topic: BTreeMap<&str, i64> = BTreeMap::new();
+    // Each value holds the delay of the level, such as `10s`, and the number of its messages.
     let mut totals_by_level: BTreeMap<u32, (Option<String>, i64)> = BTreeMap::new();
     let mut has_timers = false;
     let mut page = PendingMessagesPage {
@@ -91,19 +94,19 @@ pub(crate) fn page(brokers: &[(String, PendingStatsResult<'_>)]) -> PendingMessa
 
         has_timers |= pending.timer_message_count_by_topic.is_some();
         for (topic, count) in pending.timer_message_count_by_topic.iter().flatten() {
-            *counts_by_topic.entry(topic).or_default() += count;
+            *timer_counts_by_topic.entry(topic).or_default() += count;
         }
 
-        // `delay_levels` lists the delays separated by spaces, starting with level 1. Each level
-        // shows the delay of the first broker that reports one.
+        // `delay_levels` lists the delays separated by spaces, starting with level 1. If brokers
+        // disagree on the delay of a level, the page shows the first delay that was reported.
         let delays: Vec<&str> = pending
             .delay_levels
             .iter()
             .flat_map(|text| text.split(' '))
             .collect();
-        for (level, messages) in waiting_by_level(report, pending) {
-            let (level_delay, sum) = totals_by_level.entry(level).or_default();
-            *sum += messages;
+        for (level, message_count) in waiting_by_level(report, pending) {
+            let (level_delay, level_total) = totals_by_level.entry(level).or_default();
+            *level_total += message_count;
             let delay = delays.get(level.saturating_sub(1) as usize);
             *level_delay = level_delay
                 .take()
@@ -115,29 +118,30 @@ pub(crate) fn page(brokers: &[(String, PendingStatsResult<'_>)]) -> PendingMessa
     }
 
     // If a broker has not responded, the rows are still listed, but their sums are unknown.
-    let is_complete = page.missing.silent.is_empty();
-    let topic_rows: Vec<TimerMessagesByTopicRow> = counts_by_topic
+    let have_all_responded = page.missing.silent.is_empty();
+    let topic_rows: Vec<TimerMessagesByTopicRow> = timer_counts_by_topic
         .into_iter()
-        .filter(|(_, messages)| *messages > 0)
-        .map(|(name, messages)| TimerMessagesByTopicRow {
+        .filter(|(_, message_count)| *message_count > 0)
+        .map(|(name, message_count)| TimerMessagesByTopicRow {
             name: name.to_owned(),
-            messages: is_complete.then_some(messages),
+            messages: have_all_responded.then_some(message_count),
         })
         .collect();
     let level_rows: Vec<DelayLevelRow> = totals_by_level
         .into_iter()
-        .filter(|(_, (_, messages))| *messages > 0)
-        .map(|(level, (delay, messages))| DelayLevelRow {
+        .filter(|(_, (_, message_count))| *message_count > 0)
+        .map(|(level, (delay, message_count))| DelayLevelRow {
             level,
             delay,
-            messages: is_complete.then_some(messages),
+            messages: have_all_responded.then_some(message_count),
         })
         .collect();
 
-    // The page may only say that there is nothing if all brokers have responded.
-    page.timers = (is_complete || has_timers).then_some(has_timers);
-    page.topics = (is_complete || !topic_rows.is_empty()).then_some(topic_rows);
-    page.levels = (is_complete || !level_rows.is_empty()).then_some(level_rows);
+    // `None` means unknown. An empty result is known to be right only if all brokers have
+    // responded.
+    page.timers = (have_all_responded || has_timers).then_some(has_timers);
+    page.topics = (have_all_responded || !topic_rows.is_empty()).then_some(topic_rows);
+    page.levels = (have_all_responded || !level_rows.is_empty()).then_some(level_rows);
     page
 }
 

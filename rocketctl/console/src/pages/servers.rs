@@ -29,9 +29,9 @@ pub(crate) struct NameServerRow {
     controller_role: Option<&'static str>,
 }
 
-/// Builds a row for each name server. `reports` has the address and the response of each.
-/// `controllers` has the metadata of the controllers, by the address of the name server that runs
-/// them.
+/// Builds a table row for each name server. `reports` holds each name server's address and
+/// response. `controllers` maps the address of a name server to the metadata of the controller that
+/// runs in it.
 pub(crate) fn name_servers(
     reports: &[(String, CachedAdminResponse<NameServerReport>)],
     controllers: &BTreeMap<String, GetMetaDataResponseHeader>,
@@ -43,15 +43,16 @@ pub(crate) fn name_servers(
             .collect()
     };
 
-    // Collect the brokers that any name server knows. Each row lists those that its server lacks.
+    // Collect the brokers that any name server knows. Each row shows which of these brokers are
+    // missing on that row's name server.
     let responses = reports
         .iter()
         .filter_map(|(_, response)| response.value.as_deref());
     let all_brokers: BTreeSet<String> = responses.flat_map(registered_brokers).collect();
 
-    let row = |(address, response): &(String, CachedAdminResponse<NameServerReport>)| {
+    let build_row = |(address, response): &(String, CachedAdminResponse<NameServerReport>)| {
         let brokers = response.value.as_deref().map(registered_brokers);
-        let missing = brokers
+        let missing_brokers = brokers
             .iter()
             .flat_map(|brokers| all_brokers.difference(brokers).cloned());
         let role = |is_leader| if is_leader { "leader" } else { "follower" };
@@ -61,13 +62,13 @@ pub(crate) fn name_servers(
             failure: response.failure.as_ref().map(ToString::to_string),
             latency_ms: response.value.as_ref().map(|report| report.latency_ms),
             brokers: brokers.as_ref().map(BTreeSet::len),
-            missing_brokers: missing.collect(),
+            missing_brokers: missing_brokers.collect(),
             controller_role: controllers
                 .get(address)
                 .map(|controller| role(controller.is_leader)),
         }
     };
-    reports.iter().map(row).collect()
+    reports.iter().map(build_row).collect()
 }
 
 #[cfg(test)]

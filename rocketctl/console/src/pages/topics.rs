@@ -99,8 +99,10 @@ const HOT_FACTOR: f64 = 3.0;
 /// A hot queue receives at least this many messages per second.
 const MIN_HOT_RATE: f64 = 1.0;
 
-/// The queues of a topic. `stats` has the response of each broker, by name, and `backlog_by_queue`
-/// the backlog of the chosen consumer group.
+/// Builds one table row for each queue of a topic.
+///
+/// `stats` has each broker's response, keyed by broker name. `backlog_by_queue` has the backlog of
+/// the consumer group that the user has selected.
 pub(crate) fn queues(
     stats: &BTreeMap<String, CachedAdminResponse<TopicStatsTable>>,
     backlog_by_queue: &BTreeMap<MessageQueue, i64>,
@@ -134,8 +136,9 @@ pub(crate) fn queues(
         }
     }
 
-    // Each queue has a bar for its rate, stored messages and backlog. Scale each kind of bar to the
-    // largest value among the queues.
+    // Each row shows three bars: the incoming rate, the stored messages and the backlog. Scale each
+    // kind of bar to its largest value among the queues. The backlog's scale is at least
+    // `SMALL_BACKLOG`, so that a small backlog does not fill its bar.
     let stored = |row: &TopicQueueRow| (row.max_offset - row.min_offset) as f64;
     let max_of =
         |figure: &dyn Fn(&TopicQueueRow) -> f64| queues.iter().map(figure).fold(0.0, f64::max);

@@ -29,28 +29,33 @@ pub(super) async fn users(visit: ConsoleRequestContext) -> Response {
 
     // Ask each master for its users, and whether it authenticates clients at all.
     let requests = masters.iter().map(|master| {
+        let (_name, address) = master;
         join(
-            cache.users(&master.1, masters.len()),
+            cache.users(address, masters.len()),
             name_if_unauthenticated(&cache, master),
         )
     });
     let (responses, unauthenticated_brokers): (Vec<_>, Vec<_>) =
         join_all(requests).await.into_iter().unzip();
 
-    // Masters that have not responded have no table, and are listed as missing.
-    let by_broker = || masters.iter().map(|(broker, _)| broker).zip(&responses);
-    let tables: Vec<_> = by_broker()
+    // Collect each master's table of users. A master that has not responded has no table, and the
+    // page lists that master as missing.
+    let responses_by_broker = || masters.iter().map(|(broker, _)| broker).zip(&responses);
+    let user_tables: Vec<_> = responses_by_broker()
         .filter_map(|(broker, response)| Some((broker, response.value.as_deref()?)))
         .collect();
 
-    let names: BTreeSet<&String> = tables.iter().flat_map(|(_, users)| users.keys()).collect();
-    let paged = visit.paginate(names.into_iter().cloned());
+    let user_names: BTreeSet<&String> = user_tables
+        .iter()
+        .flat_map(|(_, users)| users.keys())
+        .collect();
+    let paged = visit.paginate(user_names.into_iter().cloned());
     let page = AccessPage {
-        rows: access::user_rows(&paged.names, &tables),
+        rows: access::user_rows(&paged.names, &user_tables),
         paged,
         broker_count: masters.len(),
         without_authentication: unauthenticated_brokers.into_iter().flatten().collect(),
-        missing: missing_brokers(by_broker()),
+        missing: missing_brokers(responses_by_broker()),
     };
     visit.show("users.html", &page)
 }
@@ -66,11 +71,12 @@ pub(super) async fn quotas(visit: ConsoleRequestContext) -> Response {
 
     let broker_count = masters.len();
     let requests = masters.iter().map(|master| {
+        let (_name, address) = master;
         join5(
-            cache.users(&master.1, broker_count),
-            cache.topic_quotas(&master.1, broker_count),
-            cache.group_quotas(&master.1, broker_count),
-            cache.broker_status(&master.1, broker_count),
+            cache.users(address, broker_count),
+            cache.topic_quotas(address, broker_count),
+            cache.group_quotas(address, broker_count),
+            cache.broker_status(address, broker_count),
             name_if_unauthenticated(&cache, master),
         )
     });
@@ -79,11 +85,11 @@ pub(super) async fn quotas(visit: ConsoleRequestContext) -> Response {
     let mut missing = admin::UnresponsiveBrokers::default();
     let mut brokers = Vec::new();
     let mut without_authentication = Vec::new();
-    for ((broker, _), (users, topics, groups, report, unauthenticated_name)) in
-        masters.iter().zip(&responses)
-    {
-        // A master is listed as missing if any of its three quota tables is. The tables that it has
-        // provided are still shown.
+    for ((broker, _address), response) in masters.iter().zip(&responses) {
+        let (users, topics, groups, report, unauthenticated_name) = response;
+
+        // A master is listed as missing if it has not provided all three quota tables. The tables
+        // that it has provided are still shown.
         if users.value.is_none() || topics.value.is_none() || groups.value.is_none() {
             missing.add(
                 broker,
@@ -98,14 +104,15 @@ pub(super) async fn quotas(visit: ConsoleRequestContext) -> Response {
             .filter(|(_, _, quota)| !quota.is_empty())
             .collect();
         // A broker that does not authenticate clients cannot enforce the quotas of users. Warn
-        // about it only if it has such quotas.
+        // about such a broker only if it has user quotas, which are all that `quotas` holds so far.
         if !quotas.is_empty() {
             without_authentication.extend(unauthenticated_name.clone());
         }
 
-        let topic_quotas = topics.value.iter().flat_map(|topics| &topics.1);
+        // A table of topics or groups is a pair of its version and its quotas.
+        let topic_quotas = topics.value.iter().flat_map(|table| &table.1);
         quotas.extend(topic_quotas.map(|(name, quota)| ("topic", name.as_str(), *quota)));
-        let group_quotas = groups.value.iter().flat_map(|groups| &groups.1);
+        let group_quotas = groups.value.iter().flat_map(|table| &table.1);
         quotas.extend(group_quotas.map(|(name, quota)| ("group", name.as_str(), *quota)));
 
         // The broker's health report says which quotas are exhausted.
@@ -122,8 +129,8 @@ pub(super) async fn quotas(visit: ConsoleRequestContext) -> Response {
 
     // The list is paginated by the names of the quotas' owners.
     let quotas = brokers.iter().flat_map(|broker| &broker.quotas);
-    let names: BTreeSet<&str> = quotas.map(|(_, name, _)| *name).collect();
-    let paged = visit.paginate(names.into_iter().map(str::to_owned));
+    let owner_names: BTreeSet<&str> = quotas.map(|(_, name, _)| *name).collect();
+    let paged = visit.paginate(owner_names.into_iter().map(str::to_owned));
     let page = AccessPage {
         rows: access::quota_rows(&paged.names, &brokers),
         paged,

@@ -40,7 +40,7 @@ struct DeadLetterQueueRow {
 
 /// The totals of `topic`. Returns `None` if it is not among `names`, which are all existing topics,
 /// or if its route is not available.
-async fn sums(
+async fn topic_totals(
     cache: &CacheReader,
     names: &BTreeSet<String>,
     topic: String,
@@ -58,18 +58,19 @@ async fn sums(
     ))
 }
 
-/// The page that lists consumer groups with the totals of their dead-letter and retry topics.
+/// Shows the page that lists the consumer groups, each with the totals of its dead-letter topic and
+/// of its retry topic.
 pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
-    let names = match cache.topics().await.require() {
+    let topic_names = match cache.topics().await.require() {
         Ok(names) => names,
         Err(error) => return ConsolePageError::offline(error).show(&visit),
     };
 
-    // By default, list only the groups with a dead-letter topic. The parameter `all` adds those
-    // with a retry topic, which every group has.
+    // By default, list only the groups that have a dead-letter topic. The query parameter `all`
+    // lists every group. Those are found through their retry topics, because every group has one.
     let groups_with_topic = |prefix: &'static str| {
-        names
+        topic_names
             .iter()
             .filter_map(move |name| name.strip_prefix(prefix).map(str::to_owned))
     };
@@ -82,8 +83,16 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
     let paged = visit.paginate(group_names.into_iter());
     let rows = paged.names.iter().map(async |group| {
         let (dead, retries) = futures::join!(
-            sums(&cache, &names, format!("{DLQ_GROUP_TOPIC_PREFIX}{group}")),
-            sums(&cache, &names, format!("{RETRY_GROUP_TOPIC_PREFIX}{group}"))
+            topic_totals(
+                &cache,
+                &topic_names,
+                format!("{DLQ_GROUP_TOPIC_PREFIX}{group}")
+            ),
+            topic_totals(
+                &cache,
+                &topic_names,
+                format!("{RETRY_GROUP_TOPIC_PREFIX}{group}")
+            )
         );
         DeadLetterQueueRow {
             group: group.clone(),
@@ -105,7 +114,8 @@ struct DeadLetterDetailPage {
     found: MessageSearchResults,
 }
 
-/// The page that searches the dead letters of a group, or its retries with `kind=retries`.
+/// Shows the page that searches the dead-letter topic of a consumer group. With the query parameter
+/// `kind=retries`, the page searches the group's retry topic instead.
 pub(super) async fn detail(Path(group): Path<String>, visit: ConsoleRequestContext) -> Response {
     let (kind, prefix) = match visit.get("kind") {
         "retries" => ("retries", RETRY_GROUP_TOPIC_PREFIX),
@@ -116,17 +126,20 @@ pub(super) async fn detail(Path(group): Path<String>, visit: ConsoleRequestConte
     let cache = visit.cluster.reader();
     let search_result = match route(&cache, &topic).await {
         Ok(route) => find(&visit, &route, &topic).await,
-        // The topic has no route. If the name servers answer, the group's name is valid and brokers
-        // are registered, the topic just does not exist, because no message of this group has
-        // failed yet. Show an empty result instead of an error.
-        Err(problem)
-            if problem.status() != StatusCode::SERVICE_UNAVAILABLE
+        Err(problem) => {
+            // The topic has no route. Rule out the other causes of that: name servers that do not
+            // answer, an invalid group name, and a cluster without registered brokers.
+            let is_topic_absent = problem.status() != StatusCode::SERVICE_UNAVAILABLE
                 && check_name(&group).is_ok()
-                && cache.masters().await.is_ok() =>
-        {
-            Ok(MessageSearchResults::default())
+                && cache.masters().await.is_ok();
+
+            // The topic is absent if no message of the group has failed yet, which is not an error.
+            if is_topic_absent {
+                Ok(MessageSearchResults::default())
+            } else {
+                Err(problem)
+            }
         }
-        Err(problem) => Err(problem),
     };
 
     match search_result {
@@ -143,44 +156,47 @@ pub(super) async fn detail(Path(group): Path<String>, visit: ConsoleRequestConte
     }
 }
 
-/// Sends the selected messages again, and shows the outcome for each. With `target=topic` they go
-/// to their original topic, and so to all groups; otherwise only to this group.
+/// Resends the messages that are selected in the form, and shows the outcome for each message.
+///
+/// With the form field `target=topic`, each message goes to the topic to which it was first sent,
+/// so all consumer groups receive it again. Otherwise only the consumer group `group` receives it.
 ///
 /// Each form field `message` gives the place of one message as `topic/broker/queue/offset`.
-pub(super) async fn resend(Path(group): Path<String>, change: ChangeForm) -> Response {
-    let mut places: Vec<&str> = change.all("message").collect();
+pub(super) async fn resend(Path(group): Path<String>, form: ChangeForm) -> Response {
+    let mut places: Vec<&str> = form.all("message").collect();
     if places.is_empty() || places.len() > MAX_SENT {
         return ConsolePageError::bad_request(format!("Choose 1 to {MAX_SENT} messages."))
-            .show(&change.context);
+            .show(&form.context);
     }
     if let Err(problem) = check_name(&group) {
-        return problem.show(&change.context);
+        return problem.show(&form.context);
     }
 
-    let to_all_groups = change.get("target") == "topic";
-    let cache = change.reader();
+    let to_all_groups = form.get("target") == "topic";
+    let cache = form.reader();
 
-    // The form lists the messages newest first. Sort them by queue and offset, and resend them one
-    // by one, so that they keep their original order.
-    let sort_key = |text: &str| {
-        let (queue, offset) = text.rsplit_once('/')?;
+    // The form lists the messages newest first. To preserve the order in which they were stored,
+    // sort them by queue and offset, and resend them one by one.
+    let queue_and_offset = |place: &str| {
+        let (queue, offset) = place.rsplit_once('/')?;
         Some((queue.to_owned(), offset.parse::<i64>().ok()?))
     };
-    places.sort_by_key(|text| sort_key(text));
+    places.sort_by_key(|place| queue_and_offset(place));
     let mut results = Vec::new();
     for place in places {
-        let result = resend_one(&change.context, &cache, &group, place, to_all_groups).await;
+        let result = resend_one(&form.context, &cache, &group, place, to_all_groups).await;
         results.push(TargetOutcome::new(place, result));
     }
 
     let back_link = format!("/letters/{}", encoded(&group));
-    change.results(&ChangeResultsPage::new(
+    form.results(&ChangeResultsPage::new(
         "Resend", &group, back_link, results,
     ))
 }
 
-/// Resends the message at `place`, which is `topic/broker/queue/offset`: to its original topic if
-/// `to_all_groups` is set, and otherwise only to `group`. Returns a description of where it was
+/// Resends the message at `place`, which has the form `topic/broker/queue/offset`. If
+/// `to_all_groups` is set, the message goes to the topic to which it was first sent. Otherwise only
+/// the consumer group `group` receives it. Returns a description of where the resent message was
 /// stored.
 async fn resend_one(
     visit: &ConsoleRequestContext,
@@ -194,24 +210,25 @@ async fn resend_one(
         return Err(ConsoleSendError::InvalidPlace);
     };
     let invalid_number = |_| ConsoleSendError::InvalidPlace;
-    let position = (
+    let parsed_place = (
         topic.to_owned(),
         broker.to_owned(),
         queue.parse().map_err(invalid_number)?,
         offset.parse().map_err(invalid_number)?,
     );
 
-    let (_, message) = read(visit, cache, &position).await?;
-    let (queue, sent) = visit
+    let (_route, message) = read(visit, cache, &parsed_place).await?;
+    let only_group = (!to_all_groups).then_some(group);
+    let (target_queue, sent) = visit
         .cluster
         .admin()
-        .resend(PRODUCER, &message, (!to_all_groups).then_some(group))
+        .resend(PRODUCER, &message, only_group)
         .await?;
 
-    let target = &queue.topic;
+    let target = &target_queue.topic;
     let detail = format!(
         "{} → {target} {} {}, offset {}",
-        sent.status, queue.broker_name, sent.header.queue_id, sent.header.queue_offset
+        sent.status, target_queue.broker_name, sent.header.queue_id, sent.header.queue_offset
     );
     send_outcome(&sent, detail)
 }

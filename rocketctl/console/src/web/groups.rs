@@ -41,18 +41,18 @@ fn record_history(
 
 /// Serves one page of the list of consumer groups. System groups are listed only if the query
 /// parameter `all` is set.
-pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
-    let cache = visit.cluster.reader();
+pub(super) async fn list(context: ConsoleRequestContext) -> Response {
+    let cache = context.cluster.reader();
     let (names, unresponsive_brokers) = match cache.groups().await {
         Ok(listing) => listing,
-        Err(error) => return ConsolePageError::offline(error).show(&visit),
+        Err(error) => return ConsolePageError::offline(error).show(&context),
     };
 
-    let shows_all = !visit.get("all").is_empty();
+    let shows_all = !context.get("all").is_empty();
     let names = names
         .into_iter()
         .filter(|name| shows_all || !is_system_group(name));
-    let paged = visit.paginate(names);
+    let paged = context.paginate(names);
 
     // Each row combines the responses of all masters about one group.
     let masters = cache.masters().await.unwrap_or_default();
@@ -70,14 +70,14 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
         let (progress, members, dead_letters) =
             futures::join!(progress, members, cache.dead_letters(name));
 
-        // A client connects to several masters, so count distinct client ids. The count is unknown
+        // A client connects to several masters, so count distinct client ids. The count is `None`
         // unless every master has responded.
-        let connections: Option<Vec<_>> = members
+        let connections_per_master: Option<Vec<_>> = members
             .iter()
             .map(|response| response.value.as_deref())
             .collect();
-        let client_count = connections.map(|connections| {
-            connections
+        let client_count = connections_per_master.map(|connections_per_master| {
+            connections_per_master
                 .into_iter()
                 .flatten()
                 .flat_map(|connection| &connection.connection_set)
@@ -102,11 +102,11 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
         missing: unresponsive_brokers,
         paged,
     };
-    visit.show("groups.html", &page)
+    context.show("groups.html", &page)
 }
 
-/// Adds the responses of one master to `snapshot`, whose `queue_progress` must already contain the
-/// queues of all masters.
+/// Adds the three responses of the master `broker` to `snapshot`. `snapshot.queue_progress` must
+/// already contain the queues of all masters.
 fn add_broker_responses(
     snapshot: &mut ConsumerGroupSnapshot,
     broker: &str,
@@ -114,13 +114,16 @@ fn add_broker_responses(
     members: &CachedAdminResponse<Option<ConsumerConnection>>,
     config: &CachedAdminResponse<Option<SubscriptionGroupConfig>>,
 ) {
-    // If the group has no queues, only its config shows whether it exists. A master that has not
-    // responded to the config request is then listed as unresponsive, so that the group is not
-    // mistaken for one that does not exist.
+    // If the group consumes no queues, only its config shows whether the group exists. So in that
+    // case a master that has not answered the config request is listed as unresponsive. Otherwise
+    // the page could wrongly report that the group does not exist.
     let is_existence_unknown =
         snapshot.queue_progress.is_empty() && config.value.is_none() && !config.is_refused();
     match progress.value.as_deref() {
-        Some(_) if is_existence_unknown => snapshot.unresponsive_brokers.add(broker, false),
+        Some(_) if is_existence_unknown => {
+            let has_refused = false;
+            snapshot.unresponsive_brokers.add(broker, has_refused);
+        }
         Some(progress) => snapshot.stats.push(progress.stats.clone()),
         None => snapshot
             .unresponsive_brokers
@@ -132,6 +135,8 @@ fn add_broker_responses(
             .connections_by_broker
             .insert(broker.to_owned(), members.clone());
     }
+
+    // The inner `Option` is `None` if the master has responded but does not have the group.
     if let Some(Some(config)) = config.value.as_deref() {
         snapshot
             .config_by_broker
@@ -169,8 +174,9 @@ async fn detail_page(
         snapshot.master_address_by_broker.insert(broker, address);
     }
 
-    // Diagnose the group. The two callbacks fetch the further data that the diagnosis needs: a
-    // member's running info, and the tags of a queue's newest messages.
+    // Diagnose the group. The diagnosis fetches more data on demand, through two callbacks. The
+    // first returns a member's running info, and the second returns the tags of a queue's newest
+    // messages.
     let group = snapshot
         .describe(
             |broker, client| async move {
@@ -231,19 +237,21 @@ struct OffsetResetPreviewPage {
     online: bool,
 }
 
-/// Serves the form for resetting a group's offsets. Once a topic and a target are chosen, the page
-/// also shows how the reset would move the offset of each queue. Nothing is changed.
+/// Serves the form for resetting a group's offsets. Once the user has chosen a topic and a target
+/// position, the page also shows how the reset would move the offset of each queue. This handler
+/// changes no offsets.
 pub(super) async fn preview_reset(
     Path(group): Path<String>,
-    visit: ConsoleRequestContext,
+    context: ConsoleRequestContext,
 ) -> Response {
-    let cache = visit.cluster.reader();
+    let cache = context.cluster.reader();
     let description = match detail_page(&cache, &group).await {
         Ok(page) => page.group,
-        Err(problem) => return problem.show(&visit),
+        Err(problem) => return problem.show(&context),
     };
 
-    // Read the form. The default topic is the group's first one that is not a retry topic.
+    // Read the form. The topic defaults to the first of the group's topics that is not a retry
+    // topic.
     let topics: BTreeSet<String> = description
         .queues
         .iter()
@@ -254,15 +262,15 @@ pub(super) async fn preview_reset(
             .iter()
             .find(|topic| !topic.starts_with(RETRY_GROUP_TOPIC_PREFIX))
     };
-    let topic = match visit.get("topic") {
+    let topic = match context.get("topic") {
         "" => default_topic().cloned().unwrap_or_default(),
         chosen_topic => chosen_topic.to_owned(),
     };
 
-    // The target is `start`, `end` or a time. The form sends `to=time`, with the time itself in a
-    // separate field.
-    let target_text = match visit.get("to") {
-        "time" => visit.get("time"),
+    // The target is `start`, `end` or a time. For a time, the form sends `to=time`, and the time
+    // itself is in the field `time`.
+    let target_text = match context.get("to") {
+        "time" => context.get("time"),
         target_text => target_text,
     };
 
@@ -281,14 +289,15 @@ pub(super) async fn preview_reset(
             .is_some_and(|members| !members.is_empty()),
     };
     if target_text.is_empty() || topic.is_empty() {
-        return visit.show("reset.html", &preview);
+        return context.show("reset.html", &preview);
     }
 
-    let Some(target) = reset_target(target_text, visit.locale()) else {
-        return ConsolePageError::invalid_time().show(&visit);
+    let Some(target) = reset_target(target_text, context.locale()) else {
+        return ConsolePageError::invalid_time().show(&context);
     };
-    // The page submits `preview.to` for the actual reset. Make it an absolute time, so that a
-    // relative time such as `-2h` does not move between the preview and the reset.
+    // When the user confirms, the page submits `preview.to` as the target of the reset. Store an
+    // absolute time there, so that a relative time such as `-2h` means the same instant in the
+    // preview and in the reset.
     if let OffsetResetTarget::Time(ms) = target {
         preview.to = ms.to_string();
         preview.to_ms = Some(ms);
@@ -296,9 +305,9 @@ pub(super) async fn preview_reset(
 
     let route = match route(&cache, &topic).await {
         Ok(route) => route,
-        Err(problem) => return problem.show(&visit),
+        Err(problem) => return problem.show(&context),
     };
-    let admin = visit.cluster.admin();
+    let admin = context.cluster.admin();
     match admin
         .preview_reset(&route, &group, topic.as_str(), target)
         .await
@@ -307,36 +316,37 @@ pub(super) async fn preview_reset(
             preview.skipped = steps.iter().map(|step| step.skipped).sum();
             preview.repeated = steps.iter().map(|step| step.repeated).sum();
             preview.steps = steps;
-            visit.show("reset.html", &preview)
+            context.show("reset.html", &preview)
         }
-        Err(error) => ConsolePageError::bad_gateway(error).show(&visit),
+        Err(error) => ConsolePageError::bad_gateway(error).show(&context),
     }
 }
 
-/// Resets a group's offsets in the form's `topic` to the target in its `to` field, and shows the
-/// new offset of each queue.
-pub(super) async fn reset(Path(group): Path<String>, change: ChangeForm) -> Response {
-    let topic = change.get("topic");
-    let visit = &change.context;
-    let Some(reset_position) = reset_target(change.get("to"), visit.locale()) else {
-        return ConsolePageError::invalid_time().show(visit);
+/// Resets a group's offsets in one topic, and shows the new offset of each queue. The form field
+/// `topic` names the topic, and the field `to` gives the position to reset to.
+pub(super) async fn reset(Path(group): Path<String>, form: ChangeForm) -> Response {
+    let topic = form.get("topic");
+    let context = &form.context;
+    let Some(reset_position) = reset_target(form.get("to"), context.locale()) else {
+        return ConsolePageError::invalid_time().show(context);
     };
 
-    let cache = change.reader();
+    let cache = form.reader();
     if let Err(problem) = check_name(&group) {
-        return problem.show(visit);
+        return problem.show(context);
     }
     let route = match route(&cache, topic).await {
         Ok(route) => route,
-        Err(problem) => return problem.show(visit),
+        Err(problem) => return problem.show(context),
     };
 
-    // A slave would acknowledge the reset, but its master would never learn of it.
+    // Every broker group must have a master. A slave would acknowledge the reset, but its master
+    // would never learn of the reset.
     if let Err(error) = require_masters(&route.broker_datas) {
-        return ConsolePageError::bad_gateway(error).show(visit);
+        return ConsolePageError::bad_gateway(error).show(context);
     }
 
-    let admin = visit.cluster.admin();
+    let admin = context.cluster.admin();
     let force = true; // Offsets may move forwards too.
     let outcomes_by_broker = admin
         .reset_offsets(&route, &group, topic, reset_position, force)
@@ -347,9 +357,9 @@ pub(super) async fn reset(Path(group): Path<String>, change: ChangeForm) -> Resp
     for (broker, outcome) in outcomes_by_broker {
         match outcome {
             Ok(queues) => results.extend(queues.into_iter().map(|reset| {
-                let target = format!("{broker} {}", reset.queue.queue_id);
+                let queue_label = format!("{broker} {}", reset.queue.queue_id);
                 TargetOutcome::new(
-                    target,
+                    queue_label,
                     Ok::<_, AdminError>(reset.new_consumer_offset.to_string()),
                 )
             })),
@@ -357,8 +367,8 @@ pub(super) async fn reset(Path(group): Path<String>, change: ChangeForm) -> Resp
         }
     }
 
-    visit.cluster.invalidate(&group);
-    change.results(&ChangeResultsPage::new(
+    context.cluster.invalidate(&group);
+    form.results(&ChangeResultsPage::new(
         "Reset offsets",
         &group,
         format!("/groups/{}", encoded(&group)),

@@ -7,9 +7,11 @@ use crate::cache::CacheReader;
 use crate::pages::lite::{self, LiteParentTopicSummary, LiteTopicRow};
 use crate::pages::topics::TopicBrokerRow;
 
-/// Summarizes the lite topics of `topic`. Returns `None` unless it is a parent of lite topics.
+/// Summarizes the lite topics whose parent topic is `topic`. Returns `None` if `topic` is not a
+/// parent topic.
 ///
-/// `searched_name` is a lite topic to look up on every broker, or empty for no lookup.
+/// `searched_name` is the name of a lite topic to look up on every broker. If it is empty, nothing
+/// is looked up.
 pub(super) async fn parent(
     cache: &CacheReader,
     topic: &str,
@@ -33,7 +35,7 @@ pub(super) async fn parent(
     } else {
         brokers
     };
-    let row_requests = brokers_to_search.iter().map(async |broker| LiteTopicRow {
+    let search_requests = brokers_to_search.iter().map(async |broker| LiteTopicRow {
         broker: broker.broker.clone(),
         info: match &broker.address {
             Some(address) => {
@@ -44,8 +46,8 @@ pub(super) async fn parent(
         },
     });
 
-    let (parent_responses, rows) =
-        futures::join!(join_all(parent_requests), join_all(row_requests));
-    let parents: Vec<_> = parent_responses.iter().map(Option::as_deref).collect();
-    Some(lite::summary(&parents, rows))
+    let (parent_responses, search_rows) =
+        futures::join!(join_all(parent_requests), join_all(search_requests));
+    let parent_totals: Vec<_> = parent_responses.iter().map(Option::as_deref).collect();
+    Some(lite::summary(&parent_totals, search_rows))
 }

@@ -207,8 +207,11 @@ impl DisplayLocale {
 
     /// Parses a time and returns it in milliseconds since 1970.
     ///
-    /// Accepts milliseconds since 1970, a date with an optional time in the user's time zone,
-    /// `now`, or a relative time such as `-30m`.
+    /// The text may be:
+    /// - `now`;
+    /// - a relative time such as `-30m`;
+    /// - a number of milliseconds since 1970;
+    /// - a date with an optional time of day, in the user's time zone.
     pub(super) fn parse(&self, text: &str) -> Option<i64> {
         if text == "now" {
             return Some(self.now_ms);
@@ -216,8 +219,8 @@ impl DisplayLocale {
 
         // A relative time is a minus sign, a number, and a unit of one letter.
         if let Some(relative_text) = text.strip_prefix('-') {
-            let (number, unit) =
-                relative_text.split_at_checked(relative_text.len().checked_sub(1)?)?;
+            let unit_index = relative_text.len().checked_sub(1)?;
+            let (number, unit) = relative_text.split_at_checked(unit_index)?;
             let unit_seconds = match unit {
                 "s" => 1,
                 "m" => 60,
@@ -238,18 +241,15 @@ impl DisplayLocale {
 
         // Anything else must be a date. The parser expects a `T` before the time of day.
         let time: DateTime = text.replace(' ', "T").parse().ok()?;
-        Some(
-            time.to_zoned(self.zone.clone())
-                .ok()?
-                .timestamp()
-                .as_millisecond(),
-        )
+        let zoned_time = time.to_zoned(self.zone.clone()).ok()?;
+        Some(zoned_time.timestamp().as_millisecond())
     }
 
-    /// Adds the filters of this locale to `templates`.
+    /// Registers the template filters that translate and format values for this locale.
     pub(super) fn add_to(&self, templates: &mut Environment<'static>) {
-        // `t` translates a text, and then replaces each `{}` with the next of `values`. A `{}`
-        // inside a value becomes `{ }`, so that the following value does not replace it.
+        // The filter `t` translates a text, and then replaces each `{}` in the translation with the
+        // next of `values`. A value may itself contain `{}`. That is changed to `{ }`, so that it
+        // is not mistaken for the next placeholder.
         let language = self.language;
         templates.add_filter("t", move |text: String, values: Option<Vec<String>>| {
             let mut translation = language.translate(&text).to_owned();
@@ -259,7 +259,8 @@ impl DisplayLocale {
             translation
         });
 
-        // The other filters show a placeholder if the value is missing or cannot be formatted.
+        // The other filters format a value. They show a question mark if the value is
+        // missing or cannot be formatted.
         let mut add_formatter = |name: &'static str, format: fn(&Self, &Value) -> Option<Value>| {
             let locale = self.clone();
             templates.add_filter(name, move |value: Value| {
@@ -284,19 +285,15 @@ impl DisplayLocale {
             Some(format!("{:.0} %", f64::try_from(value.clone()).ok()? * 100.0).into())
         });
         add_formatter("span", |locale, value| {
-            Some(
-                locale
-                    .format_span(i64::try_from(value.clone()).ok()?)
-                    .into(),
-            )
+            let duration_ms = i64::try_from(value.clone()).ok()?;
+            Some(locale.format_span(duration_ms).into())
         });
         add_formatter("exact", |locale, value| {
-            Some(
-                locale
-                    .format_exact(i64::try_from(value.clone()).ok()?)?
-                    .into(),
-            )
+            let time_ms = i64::try_from(value.clone()).ok()?;
+            Some(locale.format_exact(time_ms)?.into())
         });
+
+        // `line` turns the samples of a trend into the points of an SVG line.
         add_formatter("line", |_, value| Some(svg_points(value)?.into()));
 
         // `when` shows the relative time and the exact time side by side.

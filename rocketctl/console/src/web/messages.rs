@@ -94,55 +94,59 @@ fn search_criteria(
 
 /// Serves the message search page.
 ///
-/// Without the query parameter `topic`, the page shows only the form. With `id`, it looks up that
-/// message id or key. Otherwise it scans the topic for messages that match the other parameters.
-pub(super) async fn search(visit: ConsoleRequestContext) -> Response {
-    let topic = visit.get("topic").to_owned();
-    let saved_searches = visit.cluster.reader().saved_searches().await.value;
+/// The query parameters select what the page shows. Without `topic`, it shows only the search form.
+/// With `topic` and `id`, it shows the messages with that message id or key. With `topic` but no
+/// `id`, it scans the topic for messages that match the other parameters.
+pub(super) async fn search(request: ConsoleRequestContext) -> Response {
+    let topic = request.get("topic").to_owned();
+    let saved_searches = request.cluster.reader().saved_searches().await.value;
     let mut page = MessageSearchPage {
         kept: saved_searches.as_deref().cloned().unwrap_or_default(),
         ..MessageSearchPage::default()
     };
     if topic.is_empty() {
-        return visit.show("messages.html", &page);
+        return request.show("messages.html", &page);
     }
 
-    let route = match route(&visit.cluster.reader(), &topic).await {
+    let route = match route(&request.cluster.reader(), &topic).await {
         Ok(route) => route,
-        Err(problem) => return problem.show(&visit),
+        Err(problem) => return problem.show(&request),
     };
+
+    // `done` tells the template that a search was made.
     page.topic = topic;
     page.done = true;
 
-    let message_id = visit.get("id");
-    if !message_id.is_empty() {
-        let admin = visit.cluster.admin();
+    let id_or_key = request.get("id");
+    if !id_or_key.is_empty() {
+        let admin = request.cluster.admin();
         page.found = admin
             .look_up(
                 &route,
                 &page.topic,
-                message_id,
+                id_or_key,
                 LIMITS.max_matches,
                 messages::row,
             )
             .await;
-        return visit.show("messages.html", &page);
+        return request.show("messages.html", &page);
     }
 
-    // The scan may take long. A script, which asks for JSON, gets all results at the end.
-    if visit.is_json() {
-        page.found = match find(&visit, &route, &page.topic).await {
+    // The scan may take a long time. A client that asks for JSON gets all results at once, when the
+    // scan has ended.
+    if request.is_json() {
+        page.found = match find(&request, &route, &page.topic).await {
             Ok(results) => results,
-            Err(problem) => return problem.show(&visit),
+            Err(problem) => return problem.show(&request),
         };
-        return visit.show("messages.html", &page);
+        return request.show("messages.html", &page);
     }
 
     // A browser gets the results as they are found.
     page.streams = true;
-    match search_criteria(&visit) {
-        Ok(criteria) => stream_results(visit, &route, page, criteria),
-        Err(problem) => problem.show(&visit),
+    match search_criteria(&request) {
+        Ok(criteria) => stream_results(request, &route, page, criteria),
+        Err(problem) => problem.show(&request),
     }
 }
 
@@ -323,69 +327,81 @@ pub(super) async fn read(
     Ok((route, message))
 }
 
-/// Returns the trace records of the message `id`, oldest first. `broker_address` is the address of
+/// Returns the trace records of the message `message_id`, oldest first. `broker_address` is the address of
 /// the broker that stores the message.
 ///
-/// The list is empty if the trace topic does not exist. Returns `None` if that topic cannot be
-/// searched.
+/// The list is empty if the trace topic does not exist. Returns `None` if the trace topic cannot be
+/// searched, for example because a server does not respond.
 async fn trace(
-    visit: &ConsoleRequestContext,
+    request: &ConsoleRequestContext,
     cache: &CacheReader,
     broker_address: &str,
-    id: &str,
+    message_id: &str,
 ) -> Option<Vec<TraceRecord>> {
     let config = cache.broker_config(broker_address).await.value;
     let configured_topic = config
         .as_ref()
         .and_then(|values| values.get("msgTraceTopicName"));
     let topic = configured_topic.map_or(TRACE_TOPIC, String::as_str);
+
+    // `?` returns if the route lookup failed. A successful lookup without a route means that the
+    // trace topic does not exist.
     let route_response = cache.route(topic).await.value?;
     let Some(route) = &*route_response else {
         return Some(Vec::new());
     };
 
-    // A trace message has the ids of the messages that it describes as its keys.
-    let query = MessageKeyQuery::new(topic, MessageKeyKind::Key, id, MAX_TRACE_MESSAGES);
-    let admin = visit.cluster.admin();
+    // A trace message describes other messages, and has their ids as its keys. So search for `message_id`
+    // as a key.
+    let query = MessageKeyQuery::new(topic, MessageKeyKind::Key, message_id, MAX_TRACE_MESSAGES);
+    let admin = request.cluster.admin();
     let trace_messages = admin.query_topic(route, &query).await.ok()?;
 
-    // A record without a time of its own gets the time at which its trace message was sent.
+    // If a record has no time, use the time at which the producer of the trace message sent it.
     let mut records = Vec::new();
     for message in trace_messages {
-        for mut record in message.trace_records(id) {
+        for mut record in message.trace_records(message_id) {
             record.time_ms.get_or_insert(message.born_timestamp);
             records.push(record);
         }
         records.truncate(MAX_TRACE_RECORDS);
     }
 
-    // Among records with the same time, the producer's record comes first.
-    records.sort_by_key(|record| (record.time_ms, record.trace_type != TraceType::Pub));
+    // Sort by time. Among records with the same time, the record of the send (`Pub`) comes first.
+    records.sort_by_key(|record| {
+        let rank = if record.trace_type == TraceType::Pub {
+            0
+        } else {
+            1
+        };
+        (record.time_ms, rank)
+    });
     Some(records)
 }
 
 /// Serves the page of one message: its content, which groups have consumed it, and its trace.
 pub(super) async fn detail(
-    Path(position): MessageDetailPathParams,
-    visit: ConsoleRequestContext,
+    Path(message_location): MessageDetailPathParams,
+    request: ConsoleRequestContext,
 ) -> Response {
-    let cache = visit.cluster.reader();
-    let (route, message) = match read(&visit, &cache, &position).await {
+    let cache = request.cluster.reader();
+    let (route, message) = match read(&request, &cache, &message_location).await {
         Ok(route_and_message) => route_and_message,
-        Err(problem) => return problem.show(&visit),
+        Err(problem) => return problem.show(&request),
     };
 
-    let (_, broker, ..) = &position;
-    let address = select_broker_addr(&route, broker).unwrap_or_default();
-    let admin = visit.cluster.admin();
-    let (groups, trace) = future::join(
-        admin.message_consumption(broker, &address, &message),
-        trace(&visit, &cache, &address, message.unique_id()),
+    let (_topic, broker, ..) = &message_location;
+    let broker_address = select_broker_addr(&route, broker).unwrap_or_default();
+    let admin = request.cluster.admin();
+    let (consumption_by_group, trace) = future::join(
+        admin.message_consumption(broker, &broker_address, &message),
+        trace(&request, &cache, &broker_address, message.unique_id()),
     )
     .await;
 
+    let body_format = request.get("form");
     let page = messages::MessageDetailPage {
-        groups: groups.ok(),
+        groups: consumption_by_group.ok(),
         trace,
         dead_letter_of: message
             .topic
@@ -397,10 +413,10 @@ pub(super) async fn detail(
         born_ms: message.born_timestamp,
         born_host: message.born_host.to_string(),
         store_host: message.store_host.to_string(),
-        body: messages::body(&message, visit.get("form"), MAX_DISPLAY_BYTES),
+        body: messages::body(&message, body_format, MAX_DISPLAY_BYTES),
         properties: message.properties,
     };
-    visit.show("message.html", &page)
+    request.show("message.html", &page)
 }
 
 /// Responds with the whole body of a message, as a file to download.

@@ -199,17 +199,17 @@ fn page_routes() -> Router<Arc<ConsoleAppState>> {
         .fallback(request_context::not_found_page)
 }
 
-/// Middleware that checks the host name, and strips the proxy's prefix and the `.json` suffix from
-/// the path. The request extensions [`ConsoleUrlPrefix`] and [`JsonRequested`] record what was
-/// stripped.
+/// Middleware that checks the request's host name, and normalizes its path. It strips the `.json`
+/// suffix, and the path prefix under which a reverse proxy serves the console. The request
+/// extensions [`ConsoleUrlPrefix`] and [`JsonRequested`] record what was stripped.
 async fn normalize_request(
     app: axum::extract::State<Arc<ConsoleAppState>>,
     mut request: Request,
 ) -> Result<Request, Response> {
     let header = |name: HeaderName| request.headers().get(name)?.to_str().ok();
 
-    // Guard against DNS rebinding: any web site could otherwise read the pages by pointing one of
-    // its own host names at this computer.
+    // Reject unknown host names to prevent DNS rebinding. In that attack, a web site points its own
+    // host name at this computer, so that its scripts can read the console's pages.
     let host = header(HOST).unwrap_or_default();
     if app.is_loopback_only && !is_allowed_host(host, &app.settings.allowed_hosts) {
         let text = "This host name is not known. Start the console with --host NAME to use it.\n";
@@ -223,11 +223,11 @@ async fn normalize_request(
         .unwrap_or_else(|| app.settings.path_prefix.clone());
     let (path, wants_json) = normalize_path(request.uri().path(), &prefix);
 
-    let target = match request.uri().query() {
+    let path_and_query = match request.uri().query() {
         Some(query) => format!("{path}?{query}"),
         None => path.to_owned(),
     };
-    let uri: Uri = target
+    let uri: Uri = path_and_query
         .parse()
         .map_err(|_| StatusCode::BAD_REQUEST.into_response())?;
 

@@ -55,12 +55,13 @@ impl FromRequest<Arc<ConsoleAppState>> for ChangeForm {
 /// The fields of a form that has passed the CSRF checks.
 pub(super) struct CsrfVerifiedForm(Vec<(String, String)>);
 
-/// Reads a URL-encoded form from the body of `request`. The request must come from the console's
-/// own origin, and the form's `token` field must be one of the CSRF `tokens`.
+/// Reads a URL-encoded form from the body of `request`. To prevent cross-site request forgery
+/// (CSRF), the request must come from the console's own origin, and the form's `token` field must
+/// be one of `valid_tokens`.
 pub(super) async fn read(
     request: Request,
     headers: &HeaderMap,
-    tokens: &[&str],
+    valid_tokens: &[&str],
 ) -> Result<CsrfVerifiedForm, ConsolePageError> {
     let forbidden = |why: &str| ConsolePageError::new(StatusCode::FORBIDDEN, why);
     if !is_same_origin(headers) {
@@ -77,15 +78,16 @@ pub(super) async fn read(
         ));
     }
 
-    let too_slow = "The form did not arrive in time.";
+    let timeout_message = "The form did not arrive in time.";
     let body = tokio::time::timeout(FORM_TIMEOUT, Bytes::from_request(request, &()))
         .await
-        .map_err(|_| ConsolePageError::new(StatusCode::REQUEST_TIMEOUT, too_slow))?
+        .map_err(|_| ConsolePageError::new(StatusCode::REQUEST_TIMEOUT, timeout_message))?
         .map_err(|error| ConsolePageError::new(error.status(), error.body_text()))?;
     let fields: Vec<(String, String)> = form_urlencoded::parse(&body).into_owned().collect();
 
     let token_field = fields.iter().find(|(name, _)| name == "token");
-    let has_valid_token = token_field.is_some_and(|(_, token)| tokens.contains(&token.as_str()));
+    let has_valid_token =
+        token_field.is_some_and(|(_, token)| valid_tokens.contains(&token.as_str()));
     if !has_valid_token {
         return Err(forbidden(
             "This page is from an earlier session. Load the page again.",

@@ -16,10 +16,10 @@ const MAX_OVERVIEW_GROUPS: usize = 8;
 
 /// Serves the overview page: the brokers, the name servers, the health findings, and the first few
 /// consumer groups.
-pub(super) async fn cluster(visit: ConsoleRequestContext) -> Response {
-    let cache = visit.cluster.reader();
-    // If no name server responds, continue with an empty cluster. The page then shows the health
-    // finding about the name servers, with its remedy.
+pub(super) async fn cluster(context: ConsoleRequestContext) -> Response {
+    let cache = context.cluster.reader();
+    // If no name server responds, continue with an empty cluster. The page then shows a health
+    // finding that says what to do about the name servers.
     let cluster_info = cache.cluster_info().await.value.unwrap_or_default();
     let broker_groups = cluster_info.broker_addr_table.values();
     let addresses: Vec<_> = broker_groups
@@ -41,25 +41,27 @@ pub(super) async fn cluster(visit: ConsoleRequestContext) -> Response {
     );
     let reports: BTreeMap<_, _> = broker_reports.into_iter().collect();
 
-    // Assess all consumer groups before cutting the list down to those that are shown.
+    // The health assessment needs all consumer groups, so shorten the list only afterwards.
     let health = health_check::assess(server_observations, &consumers);
     consumers.groups.truncate(MAX_OVERVIEW_GROUPS);
 
+    // The overview shows nothing about the controllers that run in the name servers.
+    let no_controllers = BTreeMap::new();
     let page = pages::cluster::ClusterPage {
-        name_servers: pages::servers::name_servers(&name_servers, &BTreeMap::new()),
+        name_servers: pages::servers::name_servers(&name_servers, &no_controllers),
         consumers,
         health,
         ..pages::cluster::page(&cluster_info, &reports)
     };
-    visit.show("cluster.html", &page)
+    context.show("cluster.html", &page)
 }
 
 /// Serves one page of the list of producer groups, each with its connected producers.
-pub(super) async fn clients(visit: ConsoleRequestContext) -> Response {
-    let cache = visit.cluster.reader();
+pub(super) async fn clients(context: ConsoleRequestContext) -> Response {
+    let cache = context.cluster.reader();
     let masters = match cache.masters().await {
         Ok(masters) => masters,
-        Err(why) => return ConsolePageError::offline(why).show(&visit),
+        Err(why) => return ConsolePageError::offline(why).show(&context),
     };
 
     let requests = masters.iter().map(async |(broker, address)| {
@@ -75,11 +77,14 @@ pub(super) async fn clients(visit: ConsoleRequestContext) -> Response {
         .collect();
 
     let mut producers = clients::producers(&producers_by_broker);
-    let paged = visit.paginate(producers.keys().cloned());
-    let groups = paged.names.iter().map(|name| clients::ProducerGroupRow {
-        producers: producers.remove(name).unwrap_or_default(),
-        name: name.clone(),
-    });
+    let pagination = context.paginate(producers.keys().cloned());
+    let groups = pagination
+        .names
+        .iter()
+        .map(|name| clients::ProducerGroupRow {
+            producers: producers.remove(name).unwrap_or_default(),
+            name: name.clone(),
+        });
 
     let page = clients::ProducersPage {
         groups: groups.collect(),
@@ -88,9 +93,9 @@ pub(super) async fn clients(visit: ConsoleRequestContext) -> Response {
                 .iter()
                 .map(|(broker, response)| (broker, response)),
         ),
-        paged,
+        paged: pagination,
     };
-    visit.show("clients.html", &page)
+    context.show("clients.html", &page)
 }
 
 /// Serves the page about the messages that the masters have not yet released for delivery.

@@ -94,8 +94,9 @@ struct CachedAuthProxyUser {
 pub(super) struct AuthProxyUserCache(Mutex<HashMap<String, CachedAuthProxyUser>>);
 
 impl AuthProxyUserCache {
-    /// Returns the context of `user`, and fetches the user's password unless it is cached and
-    /// fresh.
+    /// Returns the context in which the console acts for `user`, whom the proxy has authenticated.
+    /// The context is cached. If the cache has no fresh entry, the user's password is fetched from
+    /// the brokers.
     ///
     /// If the brokers are unavailable, a stale entry is still used. Any other failure, such as a
     /// deleted or disabled user, removes the entry.
@@ -108,8 +109,10 @@ impl AuthProxyUserCache {
             let is_fresh = entry.verified_at.elapsed() < USER_TTL;
             (entry.user_context.clone(), is_fresh)
         });
-        if let Some((user_context, true)) = cached {
-            return Ok(user_context);
+        if let Some((user_context, is_fresh)) = &cached
+            && *is_fresh
+        {
+            return Ok(user_context.clone());
         }
 
         let credentials = match (fetch_password(app, user).await, cached) {
@@ -132,13 +135,20 @@ impl AuthProxyUserCache {
             users.clear();
         }
 
-        // Keep the context, with its response cache and CSRF token, if the password is unchanged.
+        // If the password is unchanged, reuse the cached context, so that the user keeps the
+        // response cache and the CSRF token.
         let unchanged_entry = users.get(user).filter(|e| e.credentials == credentials);
         let user_context = match unchanged_entry {
             Some(entry) => entry.user_context.clone(),
             None => {
                 let is_proxy_authenticated = true;
-                ConsoleUserContext::new(app, &credentials, is_proxy_authenticated, None)?
+                let shared_response_cache = None;
+                ConsoleUserContext::new(
+                    app,
+                    &credentials,
+                    is_proxy_authenticated,
+                    shared_response_cache,
+                )?
             }
         };
 
@@ -155,8 +165,11 @@ impl AuthProxyUserCache {
 /// Fetches the password of `user`. Tries each master in turn, because a new broker may not have all
 /// users yet.
 ///
-/// Fails with status 403 if the user is unknown, disabled, or the console's own user. Fails with
-/// 503 if no master answers the request, and with 500 if a master withholds the password.
+/// Fails with one of these HTTP statuses:
+///
+/// - 403 if the user is unknown, disabled, or the console's own user.
+/// - 503 if no master answers the request.
+/// - 500 if a master withholds the password.
 async fn fetch_password(app: &ConsoleAppState, user: &str) -> Result<String, ConsolePageError> {
     if app.cluster.admin().client().signs_as(user) {
         let why = format!("{user} is the console's own user, and nobody else may use it.");
@@ -170,8 +183,9 @@ async fn fetch_password(app: &ConsoleAppState, user: &str) -> Result<String, Con
         .await
         .map_err(ConsolePageError::offline)?;
 
-    // The first master that has the user decides. If none has the user, the response "no such user"
-    // takes precedence over a failed request.
+    // Use the answer of the first master that has the user. If no master has the user, report a
+    // failure. In that case, the answer "no such user" from one master takes precedence over a
+    // failed request to another.
     let mut failure = None;
     for (_, address) in &masters {
         match app.cluster.admin().user(address, user).await {

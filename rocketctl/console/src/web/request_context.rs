@@ -109,8 +109,9 @@ impl FromRequestParts<Arc<ConsoleAppState>> for ConsoleRequestContext {
     /// Builds the context from the request's query and cookies, and from the extensions that the
     /// middleware has added.
     ///
-    /// `format` and the preferences are consumed here, so that `query` keeps only the parameters of
-    /// the page itself.
+    /// The parameter `format` and the display preferences (language, time zone and theme) are
+    /// removed from the query, so that the field `query` has only the parameters of the page
+    /// itself.
     async fn from_request_parts(
         parts: &mut Parts,
         app: &Arc<ConsoleAppState>,
@@ -133,7 +134,8 @@ impl FromRequestParts<Arc<ConsoleAppState>> for ConsoleRequestContext {
                 .remove("format")
                 .is_some_and(|format| format == "json");
 
-        // A preference in the query overrides its cookie, and is saved in that cookie.
+        // Each preference is stored in a cookie. A value in the query overrides the cookie, and the
+        // response then saves that value in the cookie.
         let mut set_cookie_headers = Vec::new();
         let [language, zone_name, theme] = PREFERENCE_PARAMS.map(|name| {
             let Some(raw_value) = query.remove(name) else {
@@ -158,8 +160,8 @@ impl FromRequestParts<Arc<ConsoleAppState>> for ConsoleRequestContext {
             now_ms: crate::cache::now_ms(),
         };
 
-        // The sign-in middleware adds the user's context. Without one, the request uses the
-        // console's own credentials and CSRF token.
+        // If a user is signed in, the sign-in middleware has added that user's context. Otherwise
+        // the request uses the console's own credentials and CSRF token.
         let user_context = parts.extensions.get::<ConsoleUserContext>();
         Ok(Self {
             app: app.clone(),
@@ -304,8 +306,8 @@ impl ConsoleRequestContext {
         headers
     }
 
-    /// Renders `template` as HTML. The template sees `page` under the name `page`, along with the
-    /// filters of the user's locale and the globals that describe this request.
+    /// Renders `template` as HTML. The template gets the variable `page`, the filters for the
+    /// user's locale, and global variables that describe this request.
     pub(super) fn render(
         &self,
         template: &str,
@@ -314,16 +316,19 @@ impl ConsoleRequestContext {
         let mut templates = self.app.templates.0.clone();
         self.locale.add_to(&mut templates);
 
-        // `here(..)` returns the URL of this page with some query parameters changed. An empty
-        // value removes its parameter.
+        // The template function `here(..)` returns the URL of this page, with the given query
+        // parameters changed. A parameter with an empty value is removed from the URL.
         let page_path = format!("{}{}", self.path_prefix, self.path);
         let current_query = self.query.clone();
         templates.add_function(
             "here",
-            move |changes: Kwargs| -> Result<String, minijinja::Error> {
+            move |changed_params: Kwargs| -> Result<String, minijinja::Error> {
                 let mut query = current_query.clone();
-                for name in changes.args() {
-                    query.insert(name.to_owned(), changes.get::<Value>(name)?.to_string());
+                for name in changed_params.args() {
+                    query.insert(
+                        name.to_owned(),
+                        changed_params.get::<Value>(name)?.to_string(),
+                    );
                 }
                 query.retain(|_, value| !value.is_empty());
                 Ok(url_with_query(&page_path, &query))

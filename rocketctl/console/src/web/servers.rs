@@ -40,8 +40,8 @@ pub(super) async fn broker(Path(address): Path<String>, visit: ConsoleRequestCon
         Err(why) => return ConsolePageError::offline(why).show(&visit),
     };
 
-    // The address comes from a link and cannot be trusted, so send signed requests only if it
-    // belongs to a registered broker. Keep only that broker's group in `cluster_info`.
+    // The address comes from the URL and cannot be trusted, so send signed requests to it only if
+    // it belongs to a registered broker. Keep only that broker's group in `cluster_info`.
     let registered_groups = &mut cluster_info.broker_addr_table;
     registered_groups
         .retain(|_, group| group.broker_addrs.values().any(|member| *member == address));
@@ -51,15 +51,21 @@ pub(super) async fn broker(Path(address): Path<String>, visit: ConsoleRequestCon
         return not_registered().show(&visit);
     };
 
-    let report_requests = registered_group
-        .broker_addrs
-        .values()
-        .map(async |member| (member.clone(), cache.broker_status(member, 1).await));
+    // Fetch the status of each member of the group, and this broker's config. The broker count
+    // only scales the cache's TTL, and 1 gives the shortest TTL.
+    let broker_count = 1;
+    let report_requests = registered_group.broker_addrs.values().map(async |member| {
+        (
+            member.clone(),
+            cache.broker_status(member, broker_count).await,
+        )
+    });
     let (member_reports, config) =
         join(join_all(report_requests), cache.broker_config(&address)).await;
     let reports: BTreeMap<_, _> = member_reports.into_iter().collect();
 
-    // Take this broker's row out of its group, which leaves the rows of its peers.
+    // Build the group's rows as on the cluster page. Then take out this broker's row, which leaves
+    // the rows of its peers.
     let group_rows = cluster::page(&cluster_info, &reports).groups;
     let broker_and_group = group_rows.into_iter().find_map(|mut group| {
         let index = group.brokers.iter().position(|b| b.address == address)?;

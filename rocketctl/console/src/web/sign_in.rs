@@ -113,8 +113,8 @@ impl ConsoleSessionStore {
         (!is_refused).then_some(session.user_context)
     }
 
-    /// Starts a session, and returns the key for its cookie and the user's context. If a limit on
-    /// sessions is reached, another session is evicted.
+    /// Starts a session. Returns the session key, which goes into the cookie, and the user's
+    /// context. If a limit on sessions is reached, another session is evicted.
     fn begin(
         &self,
         app: &ConsoleAppState,
@@ -136,7 +136,7 @@ impl ConsoleSessionStore {
         };
 
         let mut sessions_by_key = self.by_cookie.lock();
-        let sessions: Vec<_> = sessions_by_key
+        let eviction_candidates: Vec<_> = sessions_by_key
             .iter()
             .map(|(key, session)| {
                 (
@@ -146,7 +146,8 @@ impl ConsoleSessionStore {
                 )
             })
             .collect();
-        if let Some(evicted_key) = session_to_end(&sessions, &user_context.user).map(str::to_owned)
+        if let Some(evicted_key) =
+            session_to_end(&eviction_candidates, &user_context.user).map(str::to_owned)
         {
             sessions_by_key.remove(&evicted_key);
         }
@@ -203,9 +204,9 @@ async fn is_refused(app: &ConsoleAppState, viewer: &ConsoleUserContext) -> bool 
 /// Middleware that lets only authenticated requests pass if signing in is required. Adds the user's
 /// context to the request.
 ///
-/// The user is identified by the proxy's header, the session cookie, or HTTP Basic authentication,
-/// in this order. Without a user, a request for JSON gets status 401, and a browser is redirected
-/// to the sign-in page.
+/// The user is identified by the first of these that is present: the header of an authenticating
+/// reverse proxy, the session cookie, or HTTP Basic authentication. Without a user, a request for
+/// JSON gets status 401, and a browser is redirected to the sign-in page.
 pub(super) async fn check(
     State(app): State<Arc<ConsoleAppState>>,
     mut request: Request,
@@ -214,17 +215,18 @@ pub(super) async fn check(
         return Ok(request);
     }
 
-    // If the proxy has named a user, there is no fallback to the other methods.
-    if let Some(user) = proxy::user(&app, &request) {
-        return match app.proxy_users.viewer(&app, &user).await {
-            Ok(viewer) => {
-                request.extensions_mut().insert(viewer);
+    // If the authenticating reverse proxy has named a user, the other methods are not tried.
+    if let Some(user_name) = proxy::user(&app, &request) {
+        return match app.proxy_users.viewer(&app, &user_name).await {
+            Ok(user_context) => {
+                request.extensions_mut().insert(user_context);
                 Ok(request)
             }
             Err(problem) => {
                 let (mut parts, _) = request.into_parts();
-                let Ok(visit) = ConsoleRequestContext::from_request_parts(&mut parts, &app).await;
-                Err(problem.show(&visit))
+                let Ok(request_context) =
+                    ConsoleRequestContext::from_request_parts(&mut parts, &app).await;
+                Err(problem.show(&request_context))
             }
         };
     }
@@ -237,21 +239,21 @@ pub(super) async fn check(
     let wants_json = has_json_suffix || query.split('&').any(|pair| pair == "format=json");
 
     let cookie_key = cookie(request.headers(), COOKIE).unwrap_or_default();
-    let mut viewer = app.sessions.viewer(&app, |key, _| key == cookie_key).await;
+    let mut user_context = app.sessions.viewer(&app, |key, _| key == cookie_key).await;
 
     // Scripts have no session cookie, so they may use HTTP Basic authentication.
-    if viewer.is_none()
+    if user_context.is_none()
         && wants_json
         && let Some(credentials) = basic_credentials(request.headers())
     {
         match authenticate_script(&app, credentials).await {
-            Ok(script_user) => viewer = Some(script_user),
+            Ok(script_user) => user_context = Some(script_user),
             Err(problem) => return Err(problem.json_response()),
         }
     }
 
-    if let Some(viewer) = viewer {
-        request.extensions_mut().insert(viewer);
+    if let Some(user_context) = user_context {
+        request.extensions_mut().insert(user_context);
         return Ok(request);
     }
     if wants_json {
@@ -306,8 +308,8 @@ async fn authenticate(
     app: &ConsoleAppState,
     credentials: Credentials,
 ) -> Result<(String, ConsoleUserContext), ConsolePageError> {
-    // The permit is held during the delay after a wrong password too, which limits how fast
-    // passwords can be guessed.
+    // Only a few sign-ins may run at a time, each with a permit. After a wrong password, the permit
+    // is held for a further delay, which limits how fast passwords can be guessed.
     let acquire_permit = tokio::time::timeout(
         ATTEMPT_QUEUE_TIMEOUT,
         app.sessions.sign_in_permits.acquire(),
@@ -328,8 +330,9 @@ async fn authenticate(
         .iter()
         .map(|(_, address)| admin.sign_in(address, credentials.clone()));
 
-    // Masters whose request has failed are ignored.
-    let responses: Vec<_> = join_all(checks).await.into_iter().flatten().collect();
+    // Ignore the masters that have not responded.
+    let results = join_all(checks).await;
+    let responses: Vec<_> = results.into_iter().filter_map(Result::ok).collect();
 
     if responses.contains(&CredentialCheckOutcome::Valid) {
         return app.sessions.begin(app, credentials);

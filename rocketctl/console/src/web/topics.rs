@@ -44,8 +44,8 @@ pub(super) async fn stats(
     join_all(requests).await.into_iter().collect()
 }
 
-/// Serves one page of the list of topics. It shows only the kind of topics that the query parameter
-/// `selected_kind` selects, by default the normal ones.
+/// Serves one page of the list of topics. The query parameter `kind` selects which kind of topics
+/// is shown; the default is the normal topics.
 pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
     let (topic_list, cluster_info) = futures::join!(cache.topics(), cache.cluster_info());
@@ -61,15 +61,16 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
         _ => "normal",
     };
 
-    // Brokers create a topic named after each cluster and each broker. These are system topics.
-    let is_named_after_broker = |name: &String| {
+    // Brokers create one topic with the name of their cluster, and one with their own name. These
+    // count as system topics.
+    let is_named_after_cluster_or_broker = |name: &String| {
         cluster_info.value.as_ref().is_some_and(|info| {
             info.cluster_addr_table.contains_key(name) || info.broker_addr_table.contains_key(name)
         })
     };
     let has_selected_kind = |name: &&String| {
         let topic_kind = match TopicKind::of(name) {
-            TopicKind::Normal if is_named_after_broker(name) => "system",
+            TopicKind::Normal if is_named_after_cluster_or_broker(name) => "system",
             TopicKind::Normal => "normal",
             TopicKind::Retry => "retry",
             TopicKind::DeadLetters => "deadLetters",
@@ -182,7 +183,8 @@ async fn detail_page(
         cache.groups_of(name)
     );
 
-    // The queues show the lag of the selected group, which is the first group by default.
+    // The table of queues shows the lag of one consumer group: the group in the query parameter
+    // `group`, or else the first group.
     let selected_group = match visit.get("group") {
         "" => groups.first().cloned(),
         selected => groups.get(selected).cloned(),
@@ -193,7 +195,8 @@ async fn detail_page(
     };
     let queues = topics::queues(&stats, &lags);
 
-    // The groups that consume the lite topics of this topic are listed too.
+    // If this topic is the parent of lite topics, also list the groups that consume those lite
+    // topics.
     let lite = lite::parent(cache, name, &brokers, visit.get("lite")).await;
     groups.extend(lite.iter().flat_map(|lite| lite.groups.clone()));
 
@@ -233,8 +236,8 @@ struct DeleteTopicPreview {
     unconsumed: Vec<(String, Option<i64>)>,
 }
 
-/// Serves the confirmation page for deleting a topic, with the number of messages that each of its
-/// groups has not consumed yet.
+/// Serves the confirmation page for deleting a topic. For each consumer group of the topic, the
+/// page shows the number of messages that the group has not consumed yet.
 pub(super) async fn preview_delete(
     Path(name): Path<String>,
     visit: ConsoleRequestContext,
@@ -427,24 +430,25 @@ pub(super) enum ConsoleSendError {
     NotAcknowledged { detail: String },
 }
 
-/// Sends the test message that the form describes to the topic `name`, and shows the outcome.
-pub(super) async fn send(Path(name): Path<String>, change: ChangeForm) -> Response {
-    let cache = change.reader();
-    let route = match route(&cache, &name).await {
+/// Sends the test message that the form describes to the topic `topic`, and shows the outcome.
+pub(super) async fn send(Path(topic): Path<String>, form: ChangeForm) -> Response {
+    let cache = form.reader();
+    let route = match route(&cache, &topic).await {
         Ok(route) => route,
-        Err(problem) => return problem.show(&change.context),
+        Err(problem) => return problem.show(&form.context),
     };
 
-    let queues = publish_queues(&route, &name);
+    let queues = publish_queues(&route, &topic);
     let now_ms = u64::try_from(crate::cache::now_ms()).unwrap_or(0);
-    let admin = change.context.cluster.admin();
+    let admin = form.context.cluster.admin();
 
-    // Choose the queue. A message for a lite topic must go to that lite topic's queue. For any
-    // other message, the clock picks an arbitrary queue.
-    let destination = match change.get("lite") {
-        "" => queues
-            .get(usize::try_from(now_ms).unwrap_or(0) % queues.len().max(1))
-            .ok_or(ConsoleSendError::NoWritableQueue),
+    // Choose the queue. If the form's field `lite` names a lite topic, the message must go to that
+    // lite topic's queue. Otherwise the clock picks an arbitrary queue.
+    let destination = match form.get("lite") {
+        "" => {
+            let index = usize::try_from(now_ms).unwrap_or(0) % queues.len().max(1);
+            queues.get(index).ok_or(ConsoleSendError::NoWritableQueue)
+        }
         lite_topic => match admin.lite_topic_queue(&queues, lite_topic).await {
             Ok(Some(destination)) => Ok(destination),
             Ok(None) => Err(ConsoleSendError::LiteTopicNotWritable(
@@ -455,23 +459,23 @@ pub(super) async fn send(Path(name): Path<String>, change: ChangeForm) -> Respon
     };
     let (queue, address) = match destination {
         Ok(destination) => destination,
-        Err(why) => return ConsolePageError::bad_request(why.to_string()).show(&change.context),
+        Err(why) => return ConsolePageError::bad_request(why.to_string()).show(&form.context),
     };
 
-    let properties = message_properties(&change, now_ms);
-    let body = change.get("body").as_bytes();
+    let properties = message_properties(&form, now_ms);
+    let body = form.get("body").as_bytes();
     let response = send_to(admin, PRODUCER, queue, address, &properties, body).await;
 
     // Link to the new message, or back to the topic if the request has failed.
-    let back_link = match &response {
+    let link = match &response {
         Ok(sent) => format!(
             "/messages/{}/{}/{}/{}",
-            encoded(&name),
+            encoded(&topic),
             encoded(&queue.broker_name),
             sent.header.queue_id,
             sent.header.queue_offset
         ),
-        Err(_) => format!("/topics/{}", encoded(&name)),
+        Err(_) => format!("/topics/{}", encoded(&topic)),
     };
 
     // The broker's response is a success only if its status acknowledges the message.
@@ -480,10 +484,10 @@ pub(super) async fn send(Path(name): Path<String>, change: ChangeForm) -> Respon
         send_outcome(&sent, detail)
     });
     let target = format!("{} {}", queue.broker_name, queue.queue_id);
-    change.results(&ChangeResultsPage::new(
+    form.results(&ChangeResultsPage::new(
         "Send message",
-        &name,
-        back_link,
+        &topic,
+        link,
         vec![TargetOutcome::new(target, result)],
     ))
 }

@@ -55,11 +55,11 @@ impl HelperPlanner<'_> {
         Ok(SocketAddr::new(pod.ip, sidecar_port(self.addresses, pod)?).to_string())
     }
 
-    /// Plans the local process for the operator's container with this name, or returns `None` if
-    /// the pod has no such container.
+    /// Plans the local process that stands in for the pod's container `name`. Returns `None` if the
+    /// operator has put no such container into the pod.
     ///
-    /// The process gets the container's environment and arguments, with local replacements for S3
-    /// buckets, the listen address and mounted paths.
+    /// The process gets the container's environment and arguments. In the arguments, S3 buckets,
+    /// the listen address and mounted paths are replaced by local equivalents.
     pub(super) fn plan(&self, name: &str) -> Result<Option<HelperContainerSpec>> {
         let spec = pod_spec(self.pod)?;
         let mut containers = spec
@@ -79,26 +79,27 @@ impl HelperPlanner<'_> {
             .map(|mount| (mount.mount_path.clone(), pod_directory.join(&mount.name)))
             .collect();
         let variables = container.env.as_deref().unwrap_or_default();
-        let mut local = HelperContainerSpec {
+        let mut process = HelperContainerSpec {
             env: environment(self.pod, variables, self.secrets),
             ..HelperContainerSpec::default()
         };
 
-        // The cluster's directory is `ROOT/NAMESPACE/NAME`, and all clusters share the buckets in
-        // `ROOT`.
-        let root = self
+        // Local directories stand in for S3 buckets. All clusters share these directories, which
+        // are under the data root. `self.directory` is `DATA_ROOT/NAMESPACE/NAME`.
+        let data_root = self
             .directory
             .ancestors()
             .nth(2)
             .context("no data directory")?;
 
         for argument in container.args.iter().flatten() {
-            let argument = expand(argument, &local.env);
-            local.args.push(match argument.split_once("=s3://") {
-                Some((option, rest)) => {
-                    let bucket = root.join(BUCKETS).join(rest);
+            // Substitute the `$(VARIABLE)` references, as Kubernetes does.
+            let argument = expand(argument, &process.env);
+            process.args.push(match argument.split_once("=s3://") {
+                Some((option, bucket_path)) => {
+                    let bucket = data_root.join(BUCKETS).join(bucket_path);
                     let argument = format!("{option}={}", bucket.display());
-                    local.directories.push(bucket);
+                    process.directories.push(bucket);
                     argument
                 }
                 None if argument.starts_with("--listen=") => {
@@ -109,9 +110,9 @@ impl HelperPlanner<'_> {
         }
 
         if name == RESTORE {
-            self.add_restore_inputs(&mut local, spec)?;
+            self.add_restore_inputs(&mut process, spec)?;
         }
-        Ok(Some(local))
+        Ok(Some(process))
     }
 
     /// Gives the restore process the files of its ConfigMap, and the sidecar addresses of the other

@@ -82,8 +82,8 @@ fn scale_in_problem(plan: &ReconcilePlan) -> Option<String> {
 }
 
 impl Supervisor {
-    /// Reconciles until the cluster matches the manifest, then applies its topics, consumer groups
-    /// and users. Fails if the planner refuses the change or has rolled it back.
+    /// Reconciles until the cluster matches the manifest, and then applies the manifest's topics,
+    /// consumer groups and users. Fails if the planner refuses the change or has rolled it back.
     pub(super) async fn apply(&mut self, manifest: &ClusterManifest) -> Result<()> {
         let is_first_manifest = self.applied_resource.is_none();
         self.applied_resource = Some(manifest.resource.clone());
@@ -96,20 +96,23 @@ impl Supervisor {
             ..manifest.cluster.clone()
         };
 
+        // The supervisor has just started, so restore the broker groups of its previous run.
         if is_first_manifest {
             self.restore_groups(&cluster)?;
         }
 
-        // A cancelled call may have left pods behind that are no longer desired.
+        // An earlier call of this function may have been cancelled before it removed the pods that
+        // are no longer desired.
         self.remove_surplus_pods().await;
 
-        let mut step = self.begin_step(manifest, &self.observe_pods())?;
+        let mut security_step = self.begin_step(manifest, &self.observe_pods())?;
         let final_plan = self
-            .converge(manifest, &cluster, &mut step, is_first_manifest)
+            .converge(manifest, &cluster, &mut security_step, is_first_manifest)
             .await?;
-        self.apply_metadata(manifest, &step).await?;
+        self.apply_metadata(manifest, &security_step).await?;
 
-        // The cluster also converges if the change was rolled back, but the user must be told.
+        // `converge` also succeeds if the change was rolled back. Report a rollback to the user as
+        // an error.
         if let Some(refusal) = final_plan
             .refusals
             .iter()
@@ -125,36 +128,38 @@ impl Supervisor {
     /// Repeats observing, planning and executing until nothing is left to do, and returns the last
     /// plan. Fails if the planner puts all changes on hold.
     ///
-    /// `cluster` is the manifest's spec, adapted to running locally. `step` is advanced as security
-    /// settings are rolled out. `is_first_manifest` says whether this is the first manifest since
-    /// the supervisor started.
+    /// `cluster` is the manifest's spec, adapted to running locally. `security_step` is replaced
+    /// whenever the rollout of new security settings reaches its next step. `is_first_manifest`
+    /// says whether this is the first manifest since the supervisor started.
     async fn converge(
         &mut self,
         manifest: &ClusterManifest,
         cluster: &ValidatedClusterSpec,
-        step: &mut SecurityStep,
+        security_step: &mut SecurityStep,
         is_first_manifest: bool,
     ) -> Result<ReconcilePlan> {
-        let mut last_reported_at = Instant::now();
+        let mut all_reported_at = Instant::now();
         loop {
             // Subscribe before observing, so that no change is missed.
             let mut pod_changes = self.status_store.subscribe();
             let mut observed = self.observe_pods();
-            if effective_security(cluster, &observed) != step.settings {
-                *step = self.begin_step(manifest, &observed)?;
+            if effective_security(cluster, &observed) != security_step.settings {
+                *security_step = self.begin_step(manifest, &observed)?;
             }
-            observe(&*step.admin, cluster, &mut observed).await;
+            observe(&*security_step.admin, cluster, &mut observed).await;
             self.adapt_reports(&mut observed);
 
-            // Normally every ready server reports its status. If one keeps refusing, the planner
-            // would wait forever, so fall back to the health probes where that is safe.
+            // Normally every ready server reports its status. If a server keeps refusing to report,
+            // the planner would wait forever. In that case, rely on the pods' health probes alone,
+            // if that is safe.
             if observed.pods.iter().all(|p| !p.ready || p.server.is_some()) {
-                last_reported_at = Instant::now();
+                all_reported_at = Instant::now();
             }
-            let probes_only =
-                last_reported_at.elapsed() > REPORT_TIMEOUT && probes_suffice(cluster, &observed);
-            if probes_only {
-                // Plan as for a new cluster, which yields the final objects and no restarts.
+            let relies_on_probes =
+                all_reported_at.elapsed() > REPORT_TIMEOUT && probes_suffice(cluster, &observed);
+            if relies_on_probes {
+                // Hide the existing StatefulSets, so that the planner treats the cluster as new. It
+                // then yields the final objects at once, and plans no restarts.
                 observed.stateful_sets.clear();
                 observed.records.clear();
             }
@@ -165,32 +170,34 @@ impl Supervisor {
             {
                 bail!(refusal.message.clone());
             }
-            // If the objects change, the plan is stale: it compared the pods with the old objects.
-            if self.apply_objects(&plan, &step.secrets).await? {
+
+            // If applying the plan's objects changes anything, plan again. This plan has compared
+            // the pods with the previous objects, so its other actions are outdated.
+            if self.apply_objects(&plan, &security_step.secrets).await? {
                 continue;
             }
 
             self.adapt_member_address(&mut plan);
-            let report = execute(&*step.admin, &plan, &observed).await;
+            let execution_report = execute(&*security_step.admin, &plan, &observed).await;
             for restart in plan.restarts() {
                 self.restart(&restart.pod);
             }
 
-            // A plan for a new cluster has no restarts, so restart outdated pods here, one at a
-            // time.
-            if probes_only && let Some(pod) = self.next_outdated(cluster, &observed) {
+            // When relying on probes, the plan has no restarts (see above). So restart the outdated
+            // pods here, one at a time.
+            if relies_on_probes && let Some(pod) = self.next_outdated(cluster, &observed) {
                 self.restart(&pod);
                 continue;
             }
 
-            // Ignore what the planner still waits for if the probes are all that we have, or if
-            // this is the initial start and all pods are ready.
-            let has_started =
+            // The plan lists the conditions that it still waits for. Ignore them when relying on
+            // probes, and also at the initial start once all pods are ready.
+            let is_initial_start_complete =
                 is_first_manifest && observed.pods.iter().all(|p| p.ready && !p.terminating);
-            if probes_only || has_started {
+            if relies_on_probes || is_initial_start_complete {
                 plan.waiting = Waits::default();
             }
-            self.report_progress(&plan, report);
+            self.report_progress(&plan, execution_report);
 
             let is_finished = plan.is_converged()
                 && plan.config_updates.is_empty()
@@ -252,9 +259,12 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Begins the next security step: stores the Secrets that the servers need for it, and creates
-    /// an admin client that uses them. It also publishes a new revision of the state, which
-    /// `rocketctl up` waits for.
+    /// Begins the next security step. Changes to users or TLS are rolled out in such steps, so that
+    /// the servers can always reach each other.
+    ///
+    /// Stores the Secrets that the servers need in this step, and creates an admin client that uses
+    /// these Secrets. Also increments the revision in the cluster's status, because `rocketctl up`
+    /// waits for a new revision.
     fn begin_step(
         &self,
         manifest: &ClusterManifest,
@@ -265,32 +275,36 @@ impl Supervisor {
         let path = &self.directory.path;
         let users = manifest.metadata_objects.user_names_by_secret();
         let now = jiff::Timestamp::now().as_second();
-        let secrets = secrets::prepare(path, &cluster, &manifest.secrets, &users, now, true)?;
+        let should_write = true;
+        let secrets =
+            secrets::prepare(path, &cluster, &manifest.secrets, &users, now, should_write)?;
 
         let access = LocalCredentialPaths::new(path, &cluster.name, &cluster.security);
-        // Without `spec.security`, the credentials from the command line are used.
-        let mut config = if access.is_open() {
-            crate::client::client("")
+        // If the cluster has neither users nor TLS, use the credentials from the command line.
+        // Name no servers, so that no local cluster's credentials are looked up.
+        let mut client_config = if access.is_open() {
+            let no_servers = "";
+            crate::client::client(no_servers)
         } else {
             operator_executor::client_config()
         };
-        access.complete(&mut config)?;
+        access.complete(&mut client_config)?;
 
-        self.status_store.change(|s| {
+        self.status_store.change(|status| {
             // Revision 0 is the initial start, which keeps the phase `Starting`.
-            if s.revision > 0 {
-                s.phase = LocalClusterPhase::Updating;
+            if status.revision > 0 {
+                status.phase = LocalClusterPhase::Updating;
             }
-            s.revision += 1;
-            s.problem.clear();
-            s.scale_in = None;
-            s.access = access;
+            status.revision += 1;
+            status.problem.clear();
+            status.scale_in = None;
+            status.access = access;
         });
 
         Ok(SecurityStep {
             settings: cluster.security,
             secrets,
-            admin: RemotingClusterAdmin::default().with_client(&RemotingClient::new(config)),
+            admin: RemotingClusterAdmin::default().with_client(&RemotingClient::new(client_config)),
         })
     }
 
@@ -387,8 +401,9 @@ impl Supervisor {
         }
     }
 
-    /// Starts and stops pods to match the plan's objects, but restarts none. Returns whether the
-    /// objects or the set of pods have changed.
+    /// Starts and stops the local pods so that they match the plan's Kubernetes objects. Never
+    /// restarts a pod. Returns whether the objects or the pods have changed since the previous
+    /// call.
     async fn apply_objects(
         &mut self,
         plan: &ReconcilePlan,
@@ -399,29 +414,31 @@ impl Supervisor {
         let mut addresses = self.addresses()?;
         let local_cluster =
             local_plan::plan(&plan.objects, secrets, &mut addresses, &directory.path)?;
-        let desired: Vec<_> = local_cluster.pods.into_iter().map(Arc::new).collect();
+        let desired_pods: Vec<_> = local_cluster.pods.into_iter().map(Arc::new).collect();
 
-        // The last call may have been cancelled before it reached every pod, so check each one. A
-        // pod needs nothing from this function if it has the desired spec, or if it waits for a
-        // restart, which the planner decides on.
+        // Return early if nothing has changed. The previous call may have been cancelled before it
+        // had updated every pod, so check the running pods too.
         let needs_no_update = |pod: &Arc<LocalPodSpec>| {
-            self.pods
-                .get(&pod.name)
-                .is_some_and(|handle| handle.pod == *pod || !handle.pod.needs_no_restart(pod))
+            self.pods.get(&pod.name).is_some_and(|handle| {
+                let has_desired_spec = handle.pod == *pod;
+                // Restarts are the planner's job, so this function leaves such a pod alone.
+                let needs_restart = || !handle.pod.needs_no_restart(pod);
+                has_desired_spec || needs_restart()
+            })
         };
         if self.applied_objects == plan.objects
-            && self.desired_pods == desired
-            && desired.iter().all(needs_no_update)
+            && self.desired_pods == desired_pods
+            && desired_pods.iter().all(needs_no_update)
         {
             return Ok(false);
         }
 
-        // Persist the new topology before any process sees it.
-        let groups = broker
+        // Save the new groups and addresses to disk before any process is started with them.
+        let close_reason_by_group = broker
             .groups
             .keys()
             .map(|group| (*group, broker.closed.get(group).copied()));
-        directory.write_groups(&BTreeMap::from_iter(groups))?;
+        directory.write_groups(&BTreeMap::from_iter(close_reason_by_group))?;
         directory.write_failover(&plan.cluster.failover)?;
         directory.write_migration(broker.migration.as_ref())?;
         directory.write_addresses(&addresses)?;
@@ -434,9 +451,9 @@ impl Supervisor {
         self.status_store.change(|s| s.name_servers = name_servers);
 
         self.applied_objects = plan.objects.clone();
-        self.desired_pods = desired.clone();
+        self.desired_pods = desired_pods.clone();
         self.remove_surplus_pods().await;
-        self.start_or_update_pods(&desired).await;
+        self.start_or_update_pods(&desired_pods).await;
         Ok(true)
     }
 
@@ -491,35 +508,41 @@ impl Supervisor {
         });
     }
 
-    /// Creates or updates the manifest's topics, consumer groups and users on the brokers, and
-    /// deletes removed users.
+    /// Creates or updates the manifest's topics, consumer groups and users on the brokers. Deletes
+    /// the users that were removed from the manifest.
     async fn apply_metadata(&self, manifest: &ClusterManifest, step: &SecurityStep) -> Result<()> {
-        // Without authentication, brokers have no users. Pass no Secrets then, so that no user is
-        // created even if the manifest declares some.
+        // A user is created only if its Secret is passed to `apply`. Without authentication, the
+        // brokers should have no users, so pass no Secrets in that case.
         let no_secrets = KubeSecretsByName::new();
-        let (secrets, removed_users) = match manifest.cluster.security.authentication {
+        let (secrets, removed_users_by_secret) = match manifest.cluster.security.authentication {
             Some(_) => {
-                let in_use = secrets::user_secret_names(
+                let secrets_in_use = secrets::user_secret_names(
                     &manifest.cluster,
                     &manifest.metadata_objects.user_names_by_secret(),
                 );
-                let removed_users = secrets::removed_users(&self.directory.path, &in_use)?;
-                (&step.secrets, removed_users)
+                let removed_users_by_secret =
+                    secrets::removed_users(&self.directory.path, &secrets_in_use)?;
+                (&step.secrets, removed_users_by_secret)
             }
             None => (&no_secrets, BTreeMap::new()),
         };
 
         let name_servers = self.status_store.state().name_servers.join(";");
-        let removed_names = removed_users.values().cloned().collect();
+        let removed_user_names = removed_users_by_secret.values().cloned().collect();
         let metadata = &manifest.metadata_objects;
         metadata
-            .apply(&name_servers, secrets, &manifest.cluster, &removed_names)
+            .apply(
+                &name_servers,
+                secrets,
+                &manifest.cluster,
+                &removed_user_names,
+            )
             .await?;
 
         // Delete the Secrets of removed users, so that a user that is recreated gets a new
         // password.
-        for secret in removed_users.keys() {
-            let path = secrets::secret_dir(&self.directory.path, secret);
+        for secret_name in removed_users_by_secret.keys() {
+            let path = secrets::secret_dir(&self.directory.path, secret_name);
             std::fs::remove_dir_all(&path)
                 .with_context(|| format!("cannot delete {}", path.display()))?;
         }

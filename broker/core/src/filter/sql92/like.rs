@@ -56,14 +56,14 @@ impl SqlLikePattern {
 
     /// Whether the pattern matches the whole of `text`.
     ///
-    /// A `%` first matches nothing. After each mismatch, the last `%` takes one more byte, and
-    /// matching resumes with the token after it.
+    /// A `%` (`AnyText`) first matches the empty text. After each mismatch, the most recent `%` is
+    /// extended by one byte, and matching resumes with the token after that `%`.
     pub(super) fn matches(&self, text: &[u8]) -> bool {
         let tokens = &self.0;
         let mut position = 0;
         let mut token_index = 0;
-        // For the last `%`: the text position at which its match ends, and the index of the token
-        // that follows it.
+        // For the most recent `%`: the text position at which its match ends, and the index of the
+        // next token.
         let mut backtrack = None;
 
         loop {
@@ -90,7 +90,7 @@ impl SqlLikePattern {
                 }
             }
 
-            // Consume the matched token. If there is none, the pattern and the text have both
+            // Consume the matched token. If no token is left, the pattern and the text have both
             // ended.
             let Some(token) = tokens.get(token_index) else {
                 return true;

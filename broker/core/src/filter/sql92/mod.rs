@@ -166,11 +166,12 @@ impl SqlNode {
     /// typically results from a missing property.
     fn evaluate<'m>(&'m self, message: &SqlEvaluationContext<'m>) -> Option<bool> {
         match self {
-            // A bare property is false if it is present, and unknown otherwise, as in upstream.
+            // `Flag` is a property name that stands alone as a condition. As in upstream, it is
+            // false if the property is present, and unknown otherwise.
             Self::Flag(name) => message.get(*name).map(|_| false),
             Self::Not(condition) => condition.evaluate(message).map(|holds| !holds),
-            // The argument is the operand value that decides the result: false for AND, true for
-            // OR.
+            // The second argument of `evaluate` is the decisive value: a single false operand
+            // decides an AND, and a single true operand decides an OR.
             Self::And(conditions) => conditions.evaluate(message, false),
             Self::Or(conditions) => conditions.evaluate(message, true),
             Self::Compare(operator, left, right) => match (&**left, &**right) {
@@ -200,8 +201,8 @@ impl SqlNode {
                     return is_below_high;
                 }
 
-                // Neither bound is violated, so the result is true, or unknown if either comparison
-                // is.
+                // Neither bound is violated. The result is unknown if either comparison is unknown,
+                // and true otherwise.
                 is_above_low.and(is_below_high)
             }
             Self::IsNull(value) => Some(matches!(value.value(message), SqlValue::Null)),
@@ -209,6 +210,8 @@ impl SqlNode {
                 let value = message.get(*name)?;
                 Some(texts.binary_search_by(|text| (**text).cmp(value)).is_ok())
             }
+            // `CONTAINS`, `STARTSWITH` or `ENDSWITH`: searches for `part` in `whole`. `not` negates
+            // the result.
             Self::Part { whole, part, not } => {
                 let SqlValue::Text(whole) = whole.value(message) else {
                     // A missing property makes the condition false, with or without NOT.
@@ -256,8 +259,8 @@ impl SqlNode {
     /// An estimate of the heap memory that the node and its children own, excluding the node
     /// itself.
     fn heap_bytes(&self) -> usize {
-        let boxed = |node: &Self| ALLOCATION_BYTES + size_of::<Self>() + node.heap_bytes();
-        let text = |text: &[u8]| ALLOCATION_BYTES + text.len();
+        let boxed_bytes = |node: &Self| ALLOCATION_BYTES + size_of::<Self>() + node.heap_bytes();
+        let text_bytes = |text: &[u8]| ALLOCATION_BYTES + text.len();
 
         match self {
             Self::Null
@@ -266,23 +269,28 @@ impl SqlNode {
             | Self::Property(_)
             | Self::Negated(_)
             | Self::Flag(_) => 0,
-            Self::Text(value) => text(value),
-            Self::Not(node) | Self::IsNull(node) => boxed(node),
+            Self::Text(value) => text_bytes(value),
+            Self::Not(node) | Self::IsNull(node) => boxed_bytes(node),
             Self::And(SqlLogicalOperands { operands, .. })
             | Self::Or(SqlLogicalOperands { operands, .. }) => {
                 let operand_bytes: usize = operands.iter().map(Self::heap_bytes).sum();
                 ALLOCATION_BYTES + size_of::<Self>() * operands.capacity() + operand_bytes
             }
-            Self::Compare(_, left, right) => boxed(left) + boxed(right),
-            Self::Between(value, low, high) => boxed(value) + boxed(low) + boxed(high),
+            Self::Compare(_, left, right) => boxed_bytes(left) + boxed_bytes(right),
+            Self::Between(value, low, high) => {
+                boxed_bytes(value) + boxed_bytes(low) + boxed_bytes(high)
+            }
             Self::In(_, values) => {
-                let value_bytes: usize = values.iter().map(|value| text(value)).sum();
+                let value_bytes: usize = values.iter().map(|value| text_bytes(value)).sum();
                 size_of::<Box<[u8]>>() * values.capacity() + value_bytes
             }
             Self::Part { whole, part, .. } => {
-                boxed(whole) + size_of::<Finder<'_>>() + text(part.text())
+                // `whole` is the operand to search in, and `part` the substring matcher.
+                boxed_bytes(whole) + size_of::<Finder<'_>>() + text_bytes(part.text())
             }
-            Self::Like(value, pattern) => boxed(value) + ALLOCATION_BYTES + pattern.heap_bytes(),
+            Self::Like(value, pattern) => {
+                boxed_bytes(value) + ALLOCATION_BYTES + pattern.heap_bytes()
+            }
         }
     }
 

@@ -132,16 +132,17 @@ pub(super) fn parse(text: &str) -> SqlParseResult<SqlExpression> {
     parser.advance()?;
     let root = into_condition(parser.parse_or()?)?;
 
-    // Like upstream, ignore the text after a complete expression. But if that expression can never
-    // match, like the bare property in `a EQUALS 1`, the next word was probably meant as an
-    // operator, so report it.
+    // Like upstream, ignore any text after a complete expression, with one exception. In
+    // `a EQUALS 1`, the complete expression is just `a`, which can never match. In such a case the
+    // next word was probably meant as an operator, so report it as an unknown operator.
     let has_unparsed_text = parser.token != SqlToken::End;
     let first_unparsed_word = match has_unparsed_text.then(|| parser.token_text()) {
         Some(word) if root.is_never_true() => return Err(SqlSyntaxError::UnknownOperator(word)),
         word => word,
     };
 
-    // Prepare the search for each property in a message, and estimate the memory that this takes.
+    // Build a finder for each property that the filter mentions, and estimate the memory that the
+    // finders use.
     let names = &parser.property_names;
     let property_finders = names
         .iter()
@@ -189,16 +190,17 @@ fn equality_node(mut left: SqlNode, right: SqlNode, is_inequality: bool) -> SqlP
     }
 
     // NOT binds tighter than `=`, so upstream reads `NOT region = 'us'` as `(NOT region) = 'us'`,
-    // which matches no message. Read it as its author intends, `NOT (region = 'us')`: move the NOT
-    // from the property to the whole comparison.
+    // which matches no message. Parse such a filter as its author intends, `NOT (region = 'us')`,
+    // by moving the NOT from the property to the whole comparison.
     let mut is_negated = is_inequality;
     let is_compared_with_literal = matches!(right, SqlNode::Text(_))
         || (!is_inequality && matches!(right, SqlNode::Number(_)));
-    if let SqlNode::Not(flag) = &left
-        && let SqlNode::Flag(name) = **flag
+    // A `Flag` is a property that is used as a condition.
+    if let SqlNode::Not(operand) = &left
+        && let SqlNode::Flag(property_index) = **operand
         && is_compared_with_literal
     {
-        left = SqlNode::Property(name);
+        left = SqlNode::Property(property_index);
         is_negated = !is_inequality;
     }
 
@@ -292,9 +294,11 @@ impl<'t> SqlParser<'t> {
         }
     }
 
-    /// Parses an operand, followed by any number of comparisons: `<`, `<=`, `>` or `>=`, or one of
-    /// CONTAINS, STARTSWITH, ENDSWITH, BETWEEN, IN and LIKE with an optional NOT before it. Each
-    /// comparison becomes the left operand of the next one.
+    /// Parses an operand, followed by any number of comparisons. Each comparison becomes the left
+    /// operand of the next one.
+    ///
+    /// The operators are `<`, `<=`, `>`, `>=`, CONTAINS, STARTSWITH, ENDSWITH, BETWEEN, IN and
+    /// LIKE. The operators that are words may be preceded by NOT.
     fn parse_comparison(&mut self) -> SqlParseResult {
         let mut left = self.parse_unary()?;
         let mut is_chained = false;
@@ -309,8 +313,9 @@ impl<'t> SqlParser<'t> {
             } else {
                 let is_negated = self.take("NOT")?;
                 if let Some(matcher) = self.parse_substring_matcher()? {
-                    // For a missing property, both the plain and the negated form are false. So the
-                    // node applies the NOT itself, instead of being wrapped in one.
+                    // If the property is missing, both `CONTAINS` and `NOT CONTAINS` are false, and
+                    // likewise for the other substring operators. A separate NOT node cannot
+                    // express that, so this node applies the negation itself.
                     SqlNode::Part {
                         whole: Box::new(left),
                         part: matcher,
@@ -318,7 +323,8 @@ impl<'t> SqlParser<'t> {
                     }
                 } else if self.take("BETWEEN")? {
                     let low = self.parse_unary()?;
-                    self.expect("AND", "AND")?;
+                    let separator = "AND";
+                    self.expect(separator, separator)?;
                     let high = self.parse_unary()?;
                     negate_if(is_negated, between_node(left, low, high, is_negated)?)
                 } else if self.take("IN")? {
@@ -532,8 +538,8 @@ impl<'t> SqlParser<'t> {
 
     /// Reads the next token into `token`, and moves `position` past it.
     ///
-    /// Tokens are read on demand. So, as in upstream, invalid input causes no error if the parser
-    /// stops before it gets there.
+    /// Tokens are read on demand. So, as in upstream, invalid text causes no error if the parser
+    /// stops before it reaches that text.
     fn advance(&mut self) -> SqlParseResult<()> {
         self.skip_whitespace_and_comments();
         self.token_start = self.position;
@@ -544,7 +550,8 @@ impl<'t> SqlParser<'t> {
             return Ok(());
         };
 
-        // The first byte decides the kind of token. A dot needs the second byte too, as in `.5`.
+        // The first byte decides the kind of token. A dot starts a number only if a digit follows,
+        // as in `.5`.
         let second = rest.as_bytes().get(1).copied().unwrap_or(0);
         let starts_number = first.is_ascii_digit() || (first == b'.' && second.is_ascii_digit());
         let (token, len) = if starts_number {

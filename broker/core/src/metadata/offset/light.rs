@@ -159,13 +159,14 @@ impl ConsumerOffsetManager {
             .collect()
     }
 
-    /// Makes the offsets of light queues idle once they no longer need a cell: moves each committed
-    /// offset into the compact map, and removes its cell.
+    /// Frees the cells of light queue offsets that no longer need one. A *cell* is the locked entry
+    /// that holds an offset together with its other state. The offset becomes *idle*: it moves into
+    /// the compact map as a plain number.
     ///
-    /// Only the state log calls this, so it never runs while the state log reads or replaces all
-    /// offsets.
+    /// Only the state log (which persists the offsets) calls this function. So no offset moves
+    /// while the state log reads or replaces all offsets.
     pub(crate) fn release_light_cells(&self) {
-        // Examine all new cells, and some of those that could not become idle in earlier calls.
+        // Examine all new cells, and some of the cells that earlier calls could not free.
         let keys = {
             let CompactionQueue {
                 new_keys,
@@ -177,19 +178,21 @@ impl ConsumerOffsetManager {
             keys
         };
 
-        // Release the lock after each page, so that commits are not blocked for long.
+        // Release the lock of `offsets_by_group` after each page, so that commits are not blocked
+        // for long.
         for page in keys.chunks(PAGE) {
             let mut groups = self.offsets_by_group.write();
             for (group, queue) in page {
-                let Some(topics) = groups.get_mut(group) else {
+                let Some(cells_by_queue) = groups.get_mut(group) else {
                     continue;
                 };
-                let Some(cell) = topics.get(queue) else {
+                let Some(cell) = cells_by_queue.get(queue) else {
                     continue;
                 };
 
-                // The cell must stay if another thread still references it, or if it has more state
-                // than its offset. Retry it in a later call.
+                // The cell must stay if another thread still references it, or if it holds more
+                // than the committed offset (`as_idle` then returns `None`). A later call examines
+                // such a cell again.
                 let is_in_use = Arc::strong_count(cell) > 1;
                 let idle_offset = if is_in_use {
                     None
@@ -210,33 +213,34 @@ impl ConsumerOffsetManager {
                     queue,
                     offset,
                 );
-                topics.remove(queue);
-                if topics.is_empty() {
+                cells_by_queue.remove(queue);
+                if cells_by_queue.is_empty() {
                     groups.remove(group);
                 }
             }
         }
     }
 
-    /// Visits all idle offsets in pages. `visit` receives a group and one page of its offsets, each
-    /// with the full name of its queue.
+    /// Visits all *idle* offsets of light queues: those that are stored as plain numbers in the
+    /// compact map. `visit` is called once for each page, with a group name and a list of (queue
+    /// name, offset) pairs.
     ///
-    /// Commits continue meanwhile. An offset that is committed during the visit moves into a cell,
-    /// so it may be missed here.
+    /// Commits are not blocked between pages. A commit moves its offset out of the compact map, so
+    /// an offset that is committed during the visit may be missed.
     pub(crate) fn visit_idle(&self, mut visit: impl FnMut(&str, Vec<(String, i64)>)) {
         // The offsets are paged by group and parent topic, so list these pairs first.
-        let mut keys = Vec::new();
+        let mut groups_and_parents = Vec::new();
         for (group, queues) in self.compact_light_queue_offsets.read().iter() {
-            keys.extend(
+            groups_and_parents.extend(
                 queues
                     .parents()
                     .map(|parent| (group.clone(), parent.to_owned())),
             );
         }
-        keys.sort();
+        groups_and_parents.sort();
 
         // The lock is released between pages. `cursor` becomes `None` after the last page.
-        for (group, parent) in &keys {
+        for (group, parent) in &groups_and_parents {
             let mut cursor = Some(0);
             while let Some(position) = cursor {
                 let mut page = Vec::new();

@@ -305,44 +305,48 @@ impl ConsumerOffsetManager {
         rows
     }
 
-    /// Replaces all offsets with those of a state log snapshot. Offsets that were committed to this
-    /// slave and that the master does not have yet are kept.
-    pub(crate) fn replace_from_log(&self, mut table: StateLogOffsetTable) {
+    /// Replaces all consumer offsets with those of a state log snapshot. The exception is an offset
+    /// that a client committed to this slave and that the master does not have yet: it is kept.
+    ///
+    /// An offset is stored in a *cell*, the locked entry for one group and topic. The offset of a
+    /// light queue may instead be *idle*: a plain number in a compact map.
+    pub(crate) fn replace_from_log(&self, mut snapshot: StateLogOffsetTable) {
         self.clear_unlogged();
-        let mut idle_offsets = std::mem::take(&mut table.light_queues);
+        let mut idle_offsets = std::mem::take(&mut snapshot.light_queues);
         remove_deleted(&mut idle_offsets);
 
-        // First remove from the existing cells the offsets that the snapshot lacks. The table of
-        // cells stays locked until the idle offsets are replaced, so that no offset moves between a
-        // cell and the idle map.
+        // First remove from the existing cells the offsets that the snapshot lacks.
+        // `offsets_by_group` stays locked until the idle offsets are replaced, so that no offset
+        // moves between a cell and the idle map.
         let mut shrunk_cells = Vec::new();
         let groups = self.offsets_by_group.read();
         for (group, topics) in groups.iter() {
             for (topic, cell) in topics {
-                let logged_queues = table
+                let snapshot_queues = snapshot
                     .by_group_topic_queue
                     .get(&**group)
-                    .and_then(|logged_topics| logged_topics.get(&**topic));
+                    .and_then(|snapshot_topics| snapshot_topics.get(&**topic));
                 let mut offsets = cell.offsets.lock();
 
                 // A light queue that has a cell must not also have an idle offset, so move the
-                // snapshot's offset into the cell.
+                // snapshot's offset into the cell. A light queue has only the queue id 0.
                 let light_offset = take_idle(&mut idle_offsets, group, topic);
                 if let Some(offset) = light_offset {
                     offsets.apply(0, StateLogConsumerOffset::of_light(offset));
                 }
 
-                // Apply "no offset" to each queue that the snapshot lacks. This removes its offset,
-                // unless a commit to this slave wins.
-                let is_logged = |id: &i32| {
-                    logged_queues.is_some_and(|queues| queues.contains_key(id))
+                // Find the queues that the snapshot lacks, and apply the default value, which means
+                // "no offset". This removes the queue's offset, unless it is a commit to this slave
+                // that the master does not have yet.
+                let is_in_snapshot = |id: &i32| {
+                    snapshot_queues.is_some_and(|queues| queues.contains_key(id))
                         || (*id == 0 && light_offset.is_some())
                 };
                 let missing_ids: Vec<i32> = offsets
                     .committed
                     .keys()
                     .copied()
-                    .filter(|id| !is_logged(id))
+                    .filter(|id| !is_in_snapshot(id))
                     .collect();
                 for queue_id in &missing_ids {
                     offsets.apply(*queue_id, StateLogConsumerOffset::default());
@@ -362,19 +366,21 @@ impl ConsumerOffsetManager {
 
         // Finally remove the emptied cells, and apply the snapshot's other offsets.
         self.remove_if_empty(shrunk_cells);
-        self.update_from_log(&table);
+        self.update_from_log(&snapshot);
         self.dirty.store(true, Ordering::Relaxed);
     }
 
-    /// Applies changes that the master has logged.
+    /// Applies the changes of consumer offsets that the master has written to the state log.
     pub(crate) fn update_from_log(&self, changes: &StateLogOffsetTable) {
-        // The offset of a light queue (always queue 0) goes into its cell if it has one, and
-        // otherwise becomes idle. The table of cells stays locked, so that no cell appears
+        // The offset of a light queue is stored in one of two places: in a cell (a locked entry of
+        // `offsets_by_group`) if one exists, or else in the compact map of idle offsets. The lock
+        // on `offsets_by_group` is held during the update, so that no cell can be created
         // meanwhile.
         for (group, queues) in &changes.light_queues {
             queues.visit(|queue, offset| {
                 let groups = self.offsets_by_group.read();
                 match groups.get(group).and_then(|topics| topics.get(queue)) {
+                    // A light queue has only the queue id 0.
                     Some(cell) => cell
                         .offsets
                         .lock()
@@ -390,13 +396,13 @@ impl ConsumerOffsetManager {
             self.dirty.store(true, Ordering::Relaxed);
         }
 
-        // All other offsets need a cell.
+        // The offsets of ordinary topics are always stored in cells.
         for (group, topics) in &changes.by_group_topic_queue {
             for (topic, queues) in topics {
                 let cell = self.cell_or_insert(group, topic);
                 let mut offsets = cell.offsets.lock();
-                for (queue_id, logged) in queues {
-                    offsets.apply(*queue_id, *logged);
+                for (queue_id, logged_offset) in queues {
+                    offsets.apply(*queue_id, *logged_offset);
                 }
                 self.dirty.store(true, Ordering::Relaxed);
             }

@@ -226,16 +226,16 @@ impl ConsumerOffsetManager {
         path: PathBuf,
         clock: Arc<dyn Clock>,
     ) -> Result<Self, config_file::ConfigFileError> {
-        let wrapper: Option<ConsumerOffsetSerializeWrapper> = config_file::read(source)?;
+        let contents: Option<ConsumerOffsetSerializeWrapper> = config_file::read(source)?;
 
-        // Find the queue offset in the state log from which on snapshots are newer than the file.
-        // A file from another program is newer than the whole log (`None`). Without a file, every
-        // snapshot is newer (0).
+        // Find the first offset in the state log whose snapshots are newer than the file. It is
+        // `None` if another program has written the file, because such a file is newer than the
+        // whole state log. It is 0 if there is no file, because then every snapshot is newer.
         let is_from_other_program = config_file::is_foreign(source)?;
         let state_log_offset = if is_from_other_program {
             None
         } else {
-            wrapper.as_ref().map_or(Some(0), |file| file.state_log)
+            contents.as_ref().map_or(Some(0), |file| file.state_log)
         };
 
         let manager = Self {
@@ -261,8 +261,8 @@ impl ConsumerOffsetManager {
             offsets_to_clamp_by_topic: Mutex::default(),
         };
 
-        if let Some(wrapper) = wrapper {
-            manager.fill_from_file(wrapper);
+        if let Some(contents) = contents {
+            manager.fill_from_file(contents);
         }
 
         // The table equals the file, so it need not be saved yet.
@@ -270,24 +270,24 @@ impl ConsumerOffsetManager {
         Ok(manager)
     }
 
-    /// Fills the empty table with the contents of a file.
-    fn fill_from_file(&self, wrapper: ConsumerOffsetSerializeWrapper) {
+    /// Fills this table, which must be empty, with the parsed contents of `consumerOffset.json`.
+    fn fill_from_file(&self, file: ConsumerOffsetSerializeWrapper) {
         // A slave's file also lists the commits that have not reached its master yet.
-        let mut slave_commits = wrapper.slave_commit_table.unwrap_or_default();
+        let mut slave_commits = file.slave_commit_table.unwrap_or_default();
         self.may_have_slave_commits
             .store(!slave_commits.is_empty(), Ordering::Release);
-        let checked_offset = wrapper.slave_commits_checked.unwrap_or(0);
+        let slave_commits_checked_offset = file.slave_commits_checked.unwrap_or(0);
         self.slave_commits_state_log_offset
-            .store(checked_offset, Ordering::Release);
+            .store(slave_commits_checked_offset, Ordering::Release);
 
-        // Both tables of the file have `topic@group` keys. The table for light queues has a single
-        // offset for each key, which is that of queue 0.
-        let light_offsets = wrapper
+        // The file has two offset tables, both with `topic@group` keys. The table for light queues
+        // has a single offset for each key, which belongs to queue 0.
+        let light_offsets = file
             .lmq_offset_table
             .unwrap_or_default()
             .into_iter()
             .map(|(key, offset)| (key, ConsumerOffsetsByQueue::from([(0, offset)])));
-        for (key, committed) in wrapper.offset_table.into_iter().chain(light_offsets) {
+        for (key, committed) in file.offset_table.into_iter().chain(light_offsets) {
             let Some((topic, group)) = split_key(&key) else {
                 tracing::warn!(
                     key,
@@ -302,8 +302,9 @@ impl ConsumerOffsetManager {
                 ..GroupTopicOffsets::default()
             };
 
-            // A light queue that has only a committed offset is stored as a plain number (idle),
-            // unless an earlier entry has created a cell for it. All other offsets get a cell.
+            // If a light queue has no state but a committed offset, that offset is stored as a
+            // plain number (an *idle* offset). Everything else is stored in a cell. So is an offset
+            // for which an earlier entry of the file has created a cell.
             match offsets.as_idle() {
                 Some(offset)
                     if store::is_light_queue(topic) && self.cell(group, topic).is_none() =>
@@ -319,7 +320,7 @@ impl ConsumerOffsetManager {
             }
         }
 
-        if let Some(version) = wrapper.data_version {
+        if let Some(version) = file.data_version {
             *self.data_version.lock() = version;
         }
         self.dirty.store(true, Ordering::Relaxed);
@@ -385,16 +386,19 @@ impl ConsumerOffsetManager {
     }
 
     /// Updates a slave's table from its master's response to GET_ALL_CONSUMER_OFFSET (43).
-    /// `previous_master` is the master's previous response; see [`merge::from_master`] for the
-    /// rules. Only committed offsets are merged: the offsets up to which groups have pulled from
-    /// this slave are kept.
+    /// `previous_master` is the master's previous response. See [`merge::from_master`] for the
+    /// rules.
+    ///
+    /// Only committed offsets are merged. The offsets up to which groups have pulled from this
+    /// slave are left unchanged.
     pub fn sync_from_master(
         &self,
         previous_master: Option<&ConsumerOffsetTable>,
         master: &ConsumerOffsetSerializeWrapper,
     ) {
-        // The merge works on cells, so create one for each idle offset and for each key of the
-        // master. Holding `_cells` keeps the former from becoming idle again.
+        // The merge works on cells, but an *idle* offset of a light queue is stored as a plain
+        // number. So create a cell for each idle offset, and for each key of the master's table.
+        // Holding `_cells` keeps offsets from becoming idle again.
         let _cells = self.create_cells_for_idle(|_, _| true);
         for key in master.offset_table.keys() {
             if let Some((topic, group)) = split_key(key) {
@@ -411,8 +415,9 @@ impl ConsumerOffsetManager {
                 let previous_offsets =
                     previous_master.map(|table| table.get(&key).unwrap_or(&NO_OFFSETS));
                 let mut offsets = cell.offsets.lock();
-                // Drop the pending resets. Only the state log reports that a consumer has received
-                // a reset, so on a slave that copies responses they would stay pending forever.
+                // Drop the pending resets. A reset ends when a consumer has received it, and only
+                // the state log reports that. This slave copies the master's responses instead of
+                // following the state log, so its resets would stay pending forever.
                 offsets.pending_resets.clear();
 
                 let GroupTopicOffsets {
@@ -420,14 +425,15 @@ impl ConsumerOffsetManager {
                     master_offsets_at_slave_commit: slave_commit_bases,
                     ..
                 } = &mut *offsets;
-                let pending_count = slave_commit_bases.len();
+                let slave_commit_count_before = slave_commit_bases.len();
                 let merged = merge::from_master(
                     committed,
                     slave_commit_bases,
                     previous_offsets,
                     master_offsets,
                 );
-                let has_resolved_slave_commits = slave_commit_bases.len() != pending_count;
+                let has_resolved_slave_commits =
+                    slave_commit_bases.len() != slave_commit_count_before;
                 if merged != *committed || has_resolved_slave_commits {
                     *committed = merged;
                     is_changed = true;
@@ -490,11 +496,16 @@ impl ConsumerOffsetManager {
     }
 
     /// Updates the table of a returning master from its slaves' responses to
-    /// GET_ALL_CONSUMER_OFFSET (43); see [`merge::returning_master_offsets`]. `is_logged` says
-    /// whether this table was rebuilt from the state log.
-    pub fn recover_from_slaves(&self, slaves: &[ConsumerOffsetSerializeWrapper], is_logged: bool) {
-        // The merge works on cells, so create one for each light queue that a slave lists. Holding
-        // `_cells` keeps these offsets from becoming idle until the merge has finished.
+    /// GET_ALL_CONSUMER_OFFSET (43); see [`merge::returning_master_offsets`]. `is_from_state_log`
+    /// says whether this table was rebuilt from the state log.
+    pub fn recover_from_slaves(
+        &self,
+        slaves: &[ConsumerOffsetSerializeWrapper],
+        is_from_state_log: bool,
+    ) {
+        // The merge works on cells, but an *idle* offset of a light queue is stored as a plain
+        // number. So create a cell for each light queue that a slave lists. Holding `_cells` keeps
+        // these offsets from becoming idle until the merge has finished.
         let keys = slaves.iter().flat_map(|slave| slave.offset_table.keys());
         let _cells: Vec<_> = keys
             .filter_map(|key| split_key(key).filter(|(topic, _)| store::is_light_queue(topic)))
@@ -503,21 +514,21 @@ impl ConsumerOffsetManager {
 
         // Merge into a copy of the table.
         let mut version = self.data_version.lock();
-        let mut table = ConsumerOffsetTable::new();
+        let mut merged_table = ConsumerOffsetTable::new();
         for (group, topics) in self.offsets_by_group.read().iter() {
             for (topic, cell) in topics {
                 let committed = cell.offsets.lock().committed.clone();
-                table.insert(key_of(topic, group), committed);
+                merged_table.insert(key_of(topic, group), committed);
             }
         }
 
         // A table from the state log is newer than any copy on a slave, so it is passed without a
         // version.
-        let master_version = (!is_logged).then_some(version.counter);
-        merge::returning_master_offsets(&mut table, master_version, slaves);
+        let master_version = (!is_from_state_log).then_some(version.counter);
+        merge::returning_master_offsets(&mut merged_table, master_version, slaves);
 
         // Write back the offsets that have changed, except where a reset is pending.
-        for (key, committed) in table {
+        for (key, committed) in merged_table {
             if committed.is_empty() {
                 continue;
             }
@@ -534,7 +545,8 @@ impl ConsumerOffsetManager {
             }
         }
 
-        // The version must exceed those of all slaves, so that they copy this table.
+        // This table's version must exceed the versions of all slaves, so that the slaves copy this
+        // table.
         let max_slave_counter = slaves
             .iter()
             .filter_map(|slave| Some(slave.data_version?.counter))
@@ -623,21 +635,21 @@ impl ConsumerOffsetManager {
     }
 
     /// Reports that the next message of this queue will get the offset `end`. If
-    /// [`Self::clamp_to_queue_ends`] was waiting for this queue, offsets past `end` are clamped
-    /// now.
+    /// [`Self::clamp_to_queue_ends`] has deferred this queue because its end was unknown, the
+    /// consumer offsets past `end` are clamped now.
     pub fn report_queue_end(&self, topic: &str, queue_id: i32, end: i64) {
-        let mut unchecked = self.offsets_to_clamp_by_topic.lock();
-        let Some(topic_offsets) = unchecked.get_mut(topic) else {
+        let mut deferred_by_topic = self.offsets_to_clamp_by_topic.lock();
+        let Some(deferred) = deferred_by_topic.get_mut(topic) else {
             return;
         };
-        let Some(max_offset) = topic_offsets.max_offset_by_queue.remove(&queue_id) else {
+        let Some(max_offset) = deferred.max_offset_by_queue.remove(&queue_id) else {
             return;
         };
 
-        // `max_offset` is the highest offset of any group in this queue. Unless it is past the end,
-        // no group needs to be checked.
+        // `max_offset` is the highest offset of any group in this queue. The groups need to be
+        // checked only if that offset is past the end.
         let groups_to_check = if max_offset > end {
-            &topic_offsets.groups[..]
+            &deferred.groups[..]
         } else {
             &[]
         };
@@ -665,12 +677,13 @@ impl ConsumerOffsetManager {
             self.dirty.store(true, Ordering::Relaxed);
         }
 
-        if topic_offsets.max_offset_by_queue.is_empty() {
-            unchecked.remove(topic);
+        if deferred.max_offset_by_queue.is_empty() {
+            deferred_by_topic.remove(topic);
         }
     }
 
-    /// Commits a group's offset for a queue, unless a reset is pending.
+    /// Commits a group's offset for a queue. Refuses the commit while an offset reset for that
+    /// queue is pending.
     pub fn commit(
         &self,
         group: &str,
@@ -688,8 +701,8 @@ impl ConsumerOffsetManager {
         let previous = self.set((group, topic), &mut offsets, queue_id, offset);
         drop(offsets);
 
-        // An offset that moves backwards advances the table's version at once, so that the lower
-        // offset wins against older copies on slaves.
+        // If the offset moves backwards, advance the table's version at once. The newer version
+        // lets the lower offset win against the higher copies that slaves still have.
         if let Some(previous) = previous
             && previous > offset
         {
@@ -958,14 +971,15 @@ impl ConsumerOffsetManager {
         self.encode_part(after, max_bytes, false)
     }
 
-    /// Encodes the offsets whose `topic@group` keys sort after `after` as JSON, up to about
-    /// `max_bytes`. Returns the text and, if more keys remain, the last key that it contains.
+    /// Encodes a page of the offset table as JSON. The page begins with the first `topic@group` key
+    /// that is greater than `after_key`, and has about `max_bytes` bytes at most. Returns the JSON
+    /// and, if more keys remain, the last key of the page.
     ///
     /// A `max_bytes` of `usize::MAX` requests the whole table instead of a page. If `is_file` is
-    /// set, the text also has the fields that only the file needs.
+    /// set, the JSON also has the fields that only `consumerOffset.json` needs.
     fn encode_part(
         &self,
-        after: &str,
+        after_key: &str,
         max_bytes: usize,
         is_file: bool,
     ) -> (String, Option<String>) {
@@ -975,8 +989,9 @@ impl ConsumerOffsetManager {
         // The version is read before the offsets. So the table may be newer than its version, but
         // never older.
         let version = *self.data_version.lock();
-        let checked_offset = self.slave_commits_state_log_offset.load(Ordering::Acquire);
-        let mut tables = self.export_tables(after, has_lmq_table);
+        let slave_commits_checked_offset =
+            self.slave_commits_state_log_offset.load(Ordering::Acquire);
+        let mut tables = self.export_tables(after_key, has_lmq_table);
 
         // The JSON is assembled by hand, because RocketMQ writes queue ids as keys without quotes.
         let mut out = String::with_capacity(64 + tables.offsets.len() * 64);
@@ -1005,12 +1020,12 @@ impl ConsumerOffsetManager {
             out.push_str(&json::to_string(&tables.slave_commits));
             if is_file && !tables.slave_commits.is_empty() {
                 out.push_str(",\"slaveCommitsChecked\":");
-                out.push_str(&json::to_string(&checked_offset));
+                out.push_str(&json::to_string(&slave_commits_checked_offset));
             }
         }
 
-        // The file records its position in the state log, so that older snapshots do not replace
-        // it.
+        // The file records up to which offset it reflects the state log, so that older snapshots in
+        // the state log do not replace the file's contents.
         if is_file && let Some(offset) = state_log_offset {
             out.push_str(",\"stateLog\":");
             out.push_str(&json::to_string(&offset));
@@ -1019,28 +1034,29 @@ impl ConsumerOffsetManager {
         (out, last_key)
     }
 
-    /// Copies the offsets whose `topic@group` keys sort after `after` into the tables of the JSON
-    /// format.
+    /// Copies the offsets whose `topic@group` keys are greater than `after_key` into the tables of
+    /// the JSON format.
     ///
-    /// If `has_lmq_table` is set, the offsets of light queue groups go into a table of their own.
-    /// The offsets of light queues may be [omitted](Self::omits_light_offsets), except for commits
-    /// to this slave that the master does not have yet.
-    fn export_tables(&self, after: &str, has_lmq_table: bool) -> ExportedTables {
+    /// If `has_lmq_table` is set, the offsets of groups with a light queue name go into a separate
+    /// table.
+    ///
+    /// The offsets in light queues may be [omitted](Self::omits_light_offsets). Commits to this
+    /// slave that the master does not have yet are not omitted.
+    fn export_tables(&self, after_key: &str, has_lmq_table: bool) -> ExportedTables {
         let omits_light_offsets = self.omits_light_offsets();
         let mut tables = ExportedTables::default();
 
         // Adds the offsets of one group on one topic to the tables.
-        let mut add = |group: &str, topic: &str, offsets: &GroupTopicOffsets| {
+        let mut export_offsets = |group: &str, topic: &str, offsets: &GroupTopicOffsets| {
             let key = key_of(topic, group);
             let slave_commits = &offsets.master_offsets_at_slave_commit;
             let is_omitted =
                 omits_light_offsets && slave_commits.is_empty() && store::is_light_queue(topic);
-            if *key <= *after || is_omitted {
+            if *key <= *after_key || is_omitted {
                 return;
             }
 
-            // The table for light queue groups has one offset for each key, which is that of queue
-            // 0.
+            // The separate table has only one offset for each key, which belongs to queue 0.
             if has_lmq_table && store::is_light_queue(group) {
                 if let Some(offset) = offsets.committed.get(&0) {
                     tables.lmq_offsets.insert(key, *offset);
@@ -1057,22 +1073,23 @@ impl ConsumerOffsetManager {
             }
         };
 
-        // Add the cells, and then the idle offsets of light queues. The table of cells stays locked
-        // during both loops, so that no offset moves between a cell and the idle map.
+        // Export the offsets in cells, and then the *idle* offsets of light queues, which are
+        // stored as plain numbers. `groups` stays locked during both loops, so that no offset
+        // switches between the two forms.
         let groups = self.offsets_by_group.read();
         for (group, topics) in groups.iter() {
             for (topic, cell) in topics {
-                add(group, topic, &cell.offsets.lock());
+                export_offsets(group, topic, &cell.offsets.lock());
             }
         }
         if !omits_light_offsets {
-            for (group, queues) in self.compact_light_queue_offsets.read().iter() {
-                queues.visit(|queue, offset| {
+            for (group, offsets_by_light_queue) in self.compact_light_queue_offsets.read().iter() {
+                offsets_by_light_queue.visit(|light_queue, offset| {
                     let offsets = GroupTopicOffsets {
                         committed: [(0, *offset)].into(),
                         ..GroupTopicOffsets::default()
                     };
-                    add(group, queue, &offsets);
+                    export_offsets(group, light_queue, &offsets);
                 });
             }
         }

@@ -96,12 +96,14 @@ impl SubscriptionGroupManager {
         })
     }
 
-    /// The settings of a group. An unknown group is created if `auto_create` is set or if it is a
-    /// system group (upstream `findSubscriptionGroupConfig`). Returns `None` if the group may not
-    /// be created, its name is invalid, or there are too many groups.
+    /// Returns the settings of a consumer group (upstream `findSubscriptionGroupConfig`).
     ///
-    /// If the state log rejects the new group, for example on a follower, the default settings are
-    /// returned without creating it. The client also contacts the leader, which creates the group.
+    /// An unknown group is created if `auto_create` is set or if it is a system group. Returns
+    /// `None` for any other unknown group, for an invalid name, and if there are too many groups.
+    ///
+    /// The state log may reject the new group, for example on a follower. The group is then not
+    /// created here, but its default settings are returned. The leader creates the group when the
+    /// client contacts it.
     pub fn find_or_create(
         &self,
         group: &str,
@@ -318,23 +320,25 @@ impl SubscriptionGroupManager {
         bits.is_some_and(|bits| bits & (1 << bit) != 0)
     }
 
-    /// Forbids or permits an operation of the group on the topic (request 353). `bit` selects the
-    /// operation, as its position in the group's mask of forbidden operations on that topic.
+    /// Forbids or permits one operation of a consumer group on `topic` (request 353).
+    ///
+    /// For each topic, a group has a bit mask of forbidden operations. `bit` is the position of the
+    /// operation in that mask.
     ///
     /// The group's restrictions on other topics are kept, unlike in upstream's
     /// `SubscriptionGroupManager.clearForbidden`.
     pub fn forbid(
         &self,
-        config: &SubscriptionGroupConfig,
+        group_config: &SubscriptionGroupConfig,
         topic: &str,
         bit: u32,
         forbidden: bool,
     ) -> Result<(), PutError> {
-        let mut inner = self.inner.write();
-        let mut row = inner.row(config);
-        let old_mask = row.forbidden.get(topic).copied().unwrap_or(0);
+        let mut tables = self.inner.write();
+        let mut group_row = tables.row(group_config);
+        let old_mask = group_row.forbidden.get(topic).copied().unwrap_or(0);
         let new_mask = if forbidden {
-            old_mask | 1 << bit
+            old_mask | (1 << bit)
         } else {
             old_mask & !(1 << bit)
         };
@@ -343,25 +347,24 @@ impl SubscriptionGroupManager {
         }
 
         if new_mask == 0 {
-            row.forbidden.remove(topic);
+            group_row.forbidden.remove(topic);
         } else {
-            row.forbidden.insert(topic.to_owned(), new_mask);
+            group_row.forbidden.insert(topic.to_owned(), new_mask);
         }
 
-        // Queue the change for the state log first, so that the tables stay unchanged if that
-        // fails.
+        // Queue the change for the state log first. If queueing fails, the tables stay unchanged.
         self.changes_pending_state_log
-            .push(MetadataChange::Groups(vec![row.clone()]))?;
+            .push(MetadataChange::Groups(vec![group_row.clone()]))?;
         tracing::info!(
-            group = config.group_name,
+            group = group_config.group_name,
             topic,
             bit,
             forbidden,
             "an operation is forbidden or permitted"
         );
 
-        inner.put(&row);
-        self.changed(&mut inner);
+        tables.put(&group_row);
+        self.changed(&mut tables);
         Ok(())
     }
 

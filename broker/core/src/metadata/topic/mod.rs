@@ -334,20 +334,20 @@ pub struct TopicConfigManager {
 }
 
 impl TopicConfigManager {
-    /// Reads `topics.json` and adds missing system topics. Fails if the file cannot be read, or has
-    /// a topic that this broker cannot serve.
+    /// Reads `topics.json` from `path`, and adds the system topics that the file lacks. Fails if
+    /// the file cannot be read, or if it contains a topic that this broker cannot serve.
     pub fn load(
         path: PathBuf,
         config: &BrokerConfig,
         config_writer: Arc<ConfigFileWriter>,
         clock: Arc<dyn Clock>,
         registrar: NamesrvRegistrar,
-        unlogged: Arc<UnloggedMetadataChanges>,
+        changes_pending_state_log: Arc<UnloggedMetadataChanges>,
     ) -> Result<Self, config_file::ConfigFileError> {
         let mut stored = config_file::read::<TopicsJsonFile>(&path)?.unwrap_or_default();
 
-        // If Apache's broker used the store last, the mappings of static topics are in another
-        // file.
+        // Apache's broker keeps the queue mappings of static topics in a separate file. If that
+        // broker used the store last, read the mappings from there.
         mapping_file::take_over(&path, &mut stored.topic_config_table)?;
 
         let mut topics = TopicsByName::default();
@@ -362,22 +362,25 @@ impl TopicConfigManager {
         }
 
         let system_configs = system_topics(config);
-        for topic in &system_configs {
-            // Reset a system topic whose permission or queue count in the file differs from what
-            // the configuration requires (upstream `TopicConfigManager.init`).
-            let is_up_to_date = topics
-                .get(topic.topic_name.as_str())
-                .is_some_and(|existing| {
-                    existing.config.perm == topic.perm
-                        && existing.config.read_queue_nums == topic.read_queue_nums
-                });
+        for system_topic in &system_configs {
+            // Add the system topic if it is missing. Replace it if its stored permission or queue
+            // count differs from what the configuration requires (upstream
+            // `TopicConfigManager.init`).
+            let is_up_to_date =
+                topics
+                    .get(system_topic.topic_name.as_str())
+                    .is_some_and(|existing| {
+                        existing.config.perm == system_topic.perm
+                            && existing.config.read_queue_nums == system_topic.read_queue_nums
+                    });
             if !is_up_to_date {
-                topics.put(Arc::new(Topic::new(topic.clone(), None)));
+                topics.put(Arc::new(Topic::new(system_topic.clone(), None)));
             }
         }
 
-        // No send to these topics needs to wait for their registration. They are all part of the
-        // first registration, and clients cannot find the broker before it.
+        // A send to a new topic normally waits until the topic is registered with the name servers.
+        // The loaded topics need no such wait: they are all part of the broker's first
+        // registration, and clients cannot find the broker before that registration.
         topics.iter().for_each(|t| t.set_registered());
 
         let mut version = stored.data_version;
@@ -393,7 +396,7 @@ impl TopicConfigManager {
             config_writer,
             clock,
             registrar,
-            changes_pending_state_log: unlogged,
+            changes_pending_state_log,
             order_layout_sync_tracker: LayoutSyncTracker::default(),
         })
     }
@@ -470,7 +473,8 @@ impl TopicConfigManager {
         Ok(())
     }
 
-    /// Creates or replaces topics, saves and registers them.
+    /// Creates or replaces the topics in `configs`. The change is saved, and is then registered
+    /// with the name servers.
     pub fn update(&self, configs: impl IntoIterator<Item = TopicConfig>) -> Result<(), PutError> {
         let configs: Vec<TopicConfig> = configs.into_iter().collect();
         if configs.is_empty() {
@@ -495,17 +499,19 @@ impl TopicConfigManager {
 
         self.registrar.topics_changed(names);
 
-        // If a topic is or was spread over all broker groups, the other masters must learn its
-        // queues.
+        // The queues of a placed topic are spread over all broker groups. If a changed topic is or
+        // was placed, the other masters must learn its new queues.
         if affects_placement {
             self.order_layout_sync_tracker.announce();
         }
         Ok(())
     }
 
-    /// Creates the topic of a send request from the template that the producer names. Returns the
-    /// new topic, or the existing one if another request has just created it. Returns `None` if the
-    /// template is missing or lacks the inherit permission.
+    /// Creates the topic of a send request from the template topic that the producer names.
+    /// `remote` is the producer's address.
+    ///
+    /// Returns the new topic, or the existing topic if another request has just created it. Returns
+    /// `None` if the template is missing or lacks the inherit permission.
     pub fn create_from_template(
         &self,
         request: AutoCreateTopicParams<'_>,
@@ -525,16 +531,16 @@ impl TopicConfigManager {
             return Ok(None);
         }
 
-        // The producer chooses the number of queues, up to that of the template. The new topic does
-        // not get the inherit permission, so it cannot be a template itself.
-        let queues = request
+        // The producer chooses the number of queues, but gets at most as many as the template has.
+        // The new topic does not get the inherit permission, so it cannot be a template itself.
+        let queue_count = request
             .default_queue_nums
             .min(template.write_queue_nums)
             .max(0);
         let config = TopicConfig {
             topic_name: request.topic.to_owned(),
-            read_queue_nums: queues,
-            write_queue_nums: queues,
+            read_queue_nums: queue_count,
+            write_queue_nums: queue_count,
             perm: template.perm & !perm::INHERIT,
             topic_filter_type: template.topic_filter_type,
             topic_sys_flag: match request.unit_mode {
@@ -545,8 +551,9 @@ impl TopicConfigManager {
             ..TopicConfig::default()
         };
 
-        // Add the topic here, and have it created on the other masters of the cluster too.
-        tracing::info!(topic = request.topic, queues, %remote, "created by a send");
+        // Add the topic on this broker. The registrar then has it created on the other masters of
+        // the cluster.
+        tracing::info!(topic = request.topic, queues = queue_count, %remote, "created by a send");
         let topic = self.insert(&old_table, config)?;
         self.registrar.created_by_send(topic.config.clone());
         Ok(Some(topic))
@@ -730,15 +737,16 @@ impl TopicConfigManager {
         Ok(true)
     }
 
-    /// Makes the `order` flag of each topic match the name servers' KV configuration of ordered
-    /// topics: sets the flag if the topic's name is a key of `ordered`, and clears it otherwise.
+    /// Makes the `order` flag of each topic match the name servers' list of ordered topics.
+    /// `ordered` is that list: a KV configuration whose keys are topic names. The flag is set for
+    /// the listed topics, and cleared for all others.
     pub fn update_order_topics(&self, ordered: &BTreeMap<String, String>) {
         let _writing = self.write_lock.lock();
         let old_table = self.table.load_full();
 
-        // This runs after each registration and mostly finds nothing to change, so avoid scanning
-        // all topics. The flags are right if every listed topic has the flag, and no further topic
-        // has it.
+        // This function runs after each registration with the name servers, and rarely finds a
+        // change. So first check without scanning all topics: the flags are right if every listed
+        // topic has the flag, and the total number of flagged topics is no higher.
         let listed_topics = || ordered.keys().filter_map(|name| old_table.get(name));
         let is_up_to_date = listed_topics().all(|topic| topic.config.order)
             && listed_topics().count() == old_table.topics.order_topic_count;
@@ -760,18 +768,18 @@ impl TopicConfigManager {
             }
         }
 
-        let names: Vec<&str> = changed_configs
+        let changed_names: Vec<&str> = changed_configs
             .iter()
             .map(|c| c.topic_name.as_str())
             .collect();
-        // Publish the change only if the state log accepts it. Otherwise the call after the next
-        // registration tries again.
+        // Publish the new table only if the state log accepts the change. Otherwise this function
+        // tries again after the next registration.
         let push_result = self
             .changes_pending_state_log
             .push(MetadataChange::Topics(changed_configs.clone()));
         if push_result.is_ok() {
             tracing::info!(
-                topics = names.join(","),
+                topics = changed_names.join(","),
                 "took over from the name servers which topics are ordered"
             );
             self.publish(&old_table, topics);
@@ -910,8 +918,8 @@ fn template(config: &BrokerConfig) -> TopicConfig {
 /// The settings of the system topics that a broker with this configuration has.
 fn system_topics(config: &BrokerConfig) -> Vec<TopicConfig> {
     let read_write = perm::READ | perm::WRITE;
-    // The topics that are named after the cluster and the broker always exist, but clients can use
-    // them only if they are enabled.
+    // One topic is named after the cluster, and one after the broker. Both always exist, but
+    // clients can read and write such a topic only if the configuration enables it.
     let perm_if_enabled = |enabled: bool| {
         if enabled {
             read_write | perm::INHERIT
@@ -955,8 +963,8 @@ fn system_topics(config: &BrokerConfig) -> Vec<TopicConfig> {
         topics.push(topic_config(&config.msg_trace_topic_name, 1, read_write));
     }
 
-    // The broker and the cluster may have the same name. In that case the cluster's topic is kept,
-    // which comes first and has more queues.
+    // If the broker and the cluster have the same name, their two topics collide. Keep the
+    // cluster's topic, which comes first in the list and has more queues.
     let mut unique_names = std::collections::HashSet::new();
     topics.retain(|t| unique_names.insert(t.topic_name.clone()));
     topics

@@ -176,18 +176,19 @@ impl TopicConfigManager {
         }
     }
 
-    /// Updates the queue list of each topic that is spread over all broker groups. Returns whether
-    /// any topic has changed.
+    /// Updates the queue counts of each ordered topic that is spread over all broker groups. The
+    /// counts say how many queues the topic has in each group. Returns whether any topic has
+    /// changed.
     ///
-    /// `new_queue_counts` returns the new list of a topic, or `None` to leave the topic alone. The
-    /// list is stored in the topic's attributes, together with `broker_name`, the name of this
-    /// broker group, as its writer.
+    /// `new_queue_counts` returns the new counts of a topic, or `None` to leave the topic alone.
+    /// The counts are stored in the topic's attributes. Another attribute records that this broker
+    /// group, `broker_name`, has written them.
     pub fn update_order_queues(
         &self,
         broker_name: &str,
         new_queue_counts: impl Fn(&Topic, &OrderTopicQueueLayout) -> Option<OrderTopicQueueCounts>,
     ) -> Result<bool, PutError> {
-        let _writing = self.write_lock.lock();
+        let _write_guard = self.write_lock.lock();
         let old_table = self.table.load_full();
 
         let mut changed_topics = Vec::new();
@@ -199,7 +200,7 @@ impl TopicConfigManager {
                 continue;
             };
 
-            // An unchanged list is rewritten only if it was written under another broker name.
+            // Skip unchanged counts, unless they were written under another broker name.
             let is_broker_renamed = topic.former_order_writer(broker_name).is_some();
             if !is_broker_renamed && layout.queue_counts.as_ref() == Some(&queues) {
                 continue;
@@ -216,8 +217,7 @@ impl TopicConfigManager {
             return Ok(false);
         }
 
-        // Queue the change for the state log first, so that the table stays unchanged if that
-        // fails.
+        // Queue the change for the state log first. If queueing fails, the table stays unchanged.
         let configs = changed_topics.iter().map(|topic| topic.config.clone());
         self.changes_pending_state_log
             .push(MetadataChange::Topics(configs.collect()))?;

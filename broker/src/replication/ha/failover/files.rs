@@ -16,7 +16,7 @@ use store::{LastShutdown, MessageStore};
 /// The maximum number of bytes that are kept of one truncation.
 const MAX_KEPT_BYTES: u64 = 64 << 20;
 /// The number of truncations whose bytes are kept.
-const MAX_KEPT_CUTS: usize = 4;
+const MAX_KEPT_COPIES: usize = 4;
 /// The size of the chunks in which truncated bytes are copied.
 const COPY_BYTES: u64 = 256 << 10;
 /// The size of a spare file, which reserves disk space for [`write`](fn@write), is a multiple of
@@ -97,8 +97,8 @@ impl ReplicaStateFiles {
         distrust().or_else(|_| remove(&self.state_path))
     }
 
-    /// Reads the member's id, epochs and state from their files. Content that does not apply to the
-    /// current log is reset, and the files are updated.
+    /// Reads this broker's member id, master epochs and member state from their files. Values that
+    /// do not apply to the current log are reset, both in the result and in the files.
     pub(super) fn load(&mut self, store: &MessageStore) -> io::Result<PersistedMemberState> {
         // The identity file contains `cluster#name#id`.
         let parse_id = |text: &str| {
@@ -118,24 +118,24 @@ impl ReplicaStateFiles {
             state: read(&self.state_path, |text| serde_json::from_str(text))?,
         };
 
-        let mut content = self.saved.clone();
+        let mut corrected = self.saved.clone();
         if store.written_offset() == store.min_phy_offset() {
-            // The log is empty, perhaps because somebody removed it and left these files. The
-            // epochs and the log id then describe a log that is gone.
-            content.epochs = MasterEpochHistory::default();
-            content.state.log_id = None;
+            // The log is empty, perhaps because somebody deleted the log but not the member's
+            // files. The epochs and the log id then describe a log that is gone.
+            corrected.epochs = MasterEpochHistory::default();
+            corrected.state.log_id = None;
         }
-        if content.epochs.highest() == 0 {
-            // Without epochs, the log must be compared with the master's by checksums. Dropping the
-            // log id causes that.
-            content.state.log_id = None;
+        if corrected.epochs.highest() == 0 {
+            // Without epochs, this log can be compared with the master's log only by checksums. A
+            // missing log id selects that kind of comparison.
+            corrected.state.log_id = None;
         }
 
         // A member is trusted only for a log whose id is known.
-        content.state.is_trusted &= content.state.log_id.is_some();
+        corrected.state.is_trusted &= corrected.state.log_id.is_some();
 
-        self.save(&content)?;
-        Ok(content)
+        self.save(&corrected)?;
+        Ok(corrected)
     }
 
     /// Reads the epochs, from the backup if the file has none. Upstream overwrites the file in
@@ -252,12 +252,12 @@ fn spare_path(path: &Path) -> PathBuf {
     path.with_added_extension("spare")
 }
 
-/// Copies a part of the log that is about to be truncated to `truncated/EPOCH-POSITION` under
-/// `root`, and returns that path. An asynchronous master may have acknowledged messages in this
-/// part, so an administrator may want to recover them.
+/// Saves the `range` of the log, which is about to be truncated, in the file
+/// `truncated/EPOCH-POSITION` under `root`. Returns the path of that file. An asynchronous master
+/// may have acknowledged messages in this range, so an administrator may want to recover them.
 ///
-/// Only the first [`MAX_KEPT_BYTES`] are copied, and only the last [`MAX_KEPT_CUTS`] copies are
-/// kept.
+/// Only the first [`MAX_KEPT_BYTES`] of the range are copied, and only the newest [`MAX_KEPT_COPIES`]
+/// copies are kept.
 pub(super) fn keep_truncated(
     store: &MessageStore,
     root: &Path,
@@ -267,12 +267,12 @@ pub(super) fn keep_truncated(
     let directory = root.join("truncated");
     store::ensure_private_dir(&directory)?;
 
-    // Delete the oldest copies to make room for this one. The names are padded with zeros, so they
-    // sort from oldest to newest.
+    // Delete the oldest copies to make room for the new copy. The numbers in the file names are
+    // padded with zeros, so the names sort from oldest to newest.
     let paths = fs::read_dir(&directory)?.map(|entry| entry.map(|entry| entry.path()));
     let mut older_copies = paths.collect::<io::Result<Vec<_>>>()?;
     older_copies.sort();
-    for path in older_copies.iter().rev().skip(MAX_KEPT_CUTS - 1) {
+    for path in older_copies.iter().rev().skip(MAX_KEPT_COPIES - 1) {
         fs::remove_file(path)?;
     }
 

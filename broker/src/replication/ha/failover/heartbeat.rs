@@ -54,8 +54,11 @@ struct HeartbeatForwarder {
 
 /// Sends heartbeats until the broker stops: periodically, and at once when one is requested.
 ///
-/// Each heartbeat says whether this member may lead. That requires a log that accepts appends, a
-/// registration that has not been failing for too long, and a broker that is not shutting down.
+/// Each heartbeat says whether this member may lead its broker group. It may lead if:
+///
+/// - its log accepts appends,
+/// - its registration with the name servers has not been failing for too long, and
+/// - it is not shutting down.
 pub(super) async fn run(failover: &FailoverService) {
     let broker = &failover.broker;
     let store = &broker.store;
@@ -63,7 +66,7 @@ pub(super) async fn run(failover: &FailoverService) {
     let mut health = CommitLogHealthMonitor::new(&broker.node.settings, Instant::now());
     let mut route = ControllerLeaderRoute::default();
     let mut log_throttle = LogThrottle::default();
-    let mut answered_at = clock.monotonic();
+    let mut last_response_at = clock.monotonic();
     let registration = broker.node.registrar.state();
     let unregistered_limit =
         broker.node.settings.election_timeout.duration() * UNREGISTERED_TIMEOUTS;
@@ -79,39 +82,42 @@ pub(super) async fn run(failover: &FailoverService) {
             && clock.monotonic() - unregistered_since < unregistered_limit
             && !is_shutting_down(broker);
 
-        // Building the report updates the member's state, so publish that state before waiting for
-        // the controller.
+        // Building the heartbeat updates the member's state. `refresh` publishes that state to the
+        // rest of the broker, before this task waits for the controller.
         let replica_count = usize::try_from(broker.node.config().total_replicas).unwrap_or(1);
         let log_range = store.min_phy_offset()..store.written_offset();
         let sent_at = clock.monotonic();
-        let report = failover
+        let heartbeat = failover
             .member()
             .report(log_range, replica_count, may_lead, sent_at);
         failover.refresh();
 
-        match send(failover, &mut route, &report).await {
+        match send(failover, &mut route, &heartbeat).await {
             Ok(response) => {
-                answered_at = clock.monotonic();
+                last_response_at = clock.monotonic();
                 if let Some(outage) = log_throttle.record_success(Instant::now()) {
                     tracing::info!("the controller answers again after {} s", outage.as_secs());
                 }
 
-                // Record whether the controller could replace this member, because a stopping
-                // master waits only while it can expect a successor.
+                // Record whether this member is unfit to lead and has no possible successor. A
+                // master that is shutting down does not wait for a handover in that case.
                 let lacks_successor = !may_lead && !response.has_candidate;
                 failover
                     .member()
-                    .accept(&report, response, sent_at, answered_at);
-                failover.election().set_controller_contact(Ok(answered_at));
+                    .accept(&heartbeat, response, sent_at, last_response_at);
+                failover
+                    .election()
+                    .set_controller_contact(Ok(last_response_at));
                 failover
                     .is_unfit_without_successor
                     .store(lacks_successor, Ordering::Release);
             }
             Err(reason) => {
-                // The registration has probably failed for the same reason. That makes this member
-                // unfit only while it reaches the controller, so restart the measurement.
+                // The controller runs in the name servers, so the registration is probably failing
+                // too. A failing registration counts against this member only while the controller
+                // is reachable, so reset `unregistered_since`.
                 unregistered_since = clock.monotonic();
-                if clock.monotonic() - answered_at > QUIET_OUTAGE
+                if clock.monotonic() - last_response_at > QUIET_OUTAGE
                     && log_throttle.record_failure(Instant::now(), &reason.to_string())
                 {
                     tracing::warn!(%reason, "no master can be elected without the controller");
@@ -119,10 +125,10 @@ pub(super) async fn run(failover: &FailoverService) {
 
                 failover.election().set_controller_contact(Err(reason));
 
-                // A controller that stays away longer than its own election takes will not name a
-                // successor.
+                // If the controller has been silent for longer than its own leader election takes,
+                // stop expecting it to name a successor for this member.
                 let is_controller_lost =
-                    clock.monotonic() - answered_at >= CONTROLLER_ELECTION_LIMIT;
+                    clock.monotonic() - last_response_at >= CONTROLLER_ELECTION_LIMIT;
                 failover
                     .is_unfit_without_successor
                     .store(!may_lead && is_controller_lost, Ordering::Release);
@@ -165,9 +171,11 @@ pub(super) async fn ask_peers(failover: &FailoverService) {
     }
 }
 
-/// Sends a heartbeat to the controller's leader. It tries each name server once, beginning with the
-/// last known leader. If a follower names a leader that does not respond, that follower forwards
-/// the heartbeat.
+/// Sends a heartbeat to the leader of the controller, which runs in the name servers.
+///
+/// Tries each name server once, beginning with the last known leader. If the leader cannot be
+/// reached directly, a follower that knows the leader is asked to forward the heartbeat. That
+/// follower is the *forwarder*.
 async fn send(
     failover: &FailoverService,
     route: &mut ControllerLeaderRoute,
@@ -176,13 +184,16 @@ async fn send(
     let request =
         RemotingCommand::request(request_code::CONTROLLER_MEMBER_HEARTBEAT).json_body(report);
 
-    // Keep using a forwarder until it expires. An expired one shows that an earlier heartbeat has
-    // already missed the leader.
+    // If an earlier heartbeat has left a forwarder, keep using that forwarder until it expires. A
+    // forwarder without `expires_at` expires after one heartbeat.
     let is_expired = |forwarder: &mut HeartbeatForwarder| {
         forwarder
             .expires_at
             .is_none_or(|expires_at| expires_at <= Instant::now())
     };
+
+    // An expired forwarder shows that an earlier heartbeat also failed to reach the leader
+    // directly.
     let has_missed_leader_before = route.forwarder.take_if(is_expired).is_some();
     if let Some(result) = forward(failover, route, &request).await {
         return result;
@@ -192,7 +203,7 @@ async fn send(
     let addresses = &failover.controller_addresses;
     let forwarding_period =
         failover.broker.node.settings.election_timeout.duration() * FORWARDING_TIMEOUTS;
-    let mut reason = ControllerHeartbeatError::NoLeader;
+    let mut failure_reason = ControllerHeartbeatError::NoLeader;
     let mut forwarder = None;
     for _ in addresses {
         let address = &addresses[route.leader_address_index];
@@ -203,34 +214,34 @@ async fn send(
                     forwarder = Some(HeartbeatForwarder {
                         address: address.clone(),
                         leader_id,
-                        // A single miss may only mean that the leader was elected during this
-                        // search, so the forwarder is kept only after the second miss. Direct
-                        // connections are preferred, because only then does the leader notice at
-                        // once when this process ends.
+                        // After the first miss, use the forwarder for this heartbeat only, because
+                        // the leader may just have been elected during this search. After the
+                        // second miss, keep the forwarder for a while. A direct connection is
+                        // better, because it lets the leader notice at once when this process ends.
                         expires_at: has_missed_leader_before
                             .then(|| Instant::now() + forwarding_period),
                     });
                 }
             }
             Ok(response) if response.code == response_code::REQUEST_CODE_NOT_SUPPORTED => {
-                reason = ControllerHeartbeatError::NotController {
+                failure_reason = ControllerHeartbeatError::NotController {
                     address: address.clone(),
                 };
             }
             Ok(response) => return read_response(address, response),
             // With several name servers, the failure of one does not explain why no leader was
             // found.
-            Err(error) if addresses.len() == 1 => reason = error.into(),
+            Err(error) if addresses.len() == 1 => failure_reason = error.into(),
             Err(_) => {}
         }
         route.leader_address_index = (route.leader_address_index + 1) % addresses.len();
     }
 
-    // No name server responded as the leader, so try the follower, if one was found.
+    // No name server responded as the leader, so try the forwarder, if one was found.
     route.forwarder = forwarder;
     forward(failover, route, &request)
         .await
-        .unwrap_or(Err(reason))
+        .unwrap_or(Err(failure_reason))
 }
 
 /// Sends a heartbeat through the route's forwarder. Returns `None` if the route has no forwarder,

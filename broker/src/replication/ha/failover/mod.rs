@@ -51,11 +51,10 @@ pub(crate) struct FailoverService {
 }
 
 impl FailoverService {
-    /// Creates the service from the member's files, and closes the log for appends until the member
-    /// is elected.
+    /// Creates the failover service from the state that this member has saved in its files. Also
+    /// makes the store reject appends until the member is elected master.
     ///
-    /// Returns `None` for a broker with a fixed role, after removing any files that controller mode
-    /// has left behind.
+    /// If controller mode is disabled, removes any such files and returns `None`.
     pub(crate) fn prepare(broker: &Arc<BrokerState>) -> io::Result<Option<Self>> {
         let node = &broker.node;
         let config = &broker.node.settings.raw_config;
@@ -67,8 +66,9 @@ impl FailoverService {
         let saved_state = files.load(&broker.store)?;
         broker.store.require_gate();
 
-        // These fields are the same in every heartbeat. A saved id of 0 means that the member has
-        // no id yet, so it proposes its configured `brokerId`.
+        // `identity` holds the fields that are the same in every heartbeat. A saved id of 0 means
+        // that the member has no id yet. The member then proposes its configured `brokerId` to the
+        // controller.
         let identity = ReplicaHeartbeat {
             cluster: config.broker_cluster_name.clone(),
             broker_name: config.broker_name.clone(),
@@ -245,8 +245,9 @@ impl FailoverService {
         }
     }
 
-    /// Publishes the member's current state: the watermarks if it leads, the master's address if it
-    /// follows, and its assignment. A master also reviews which slaves belong in the in-sync set.
+    /// Publishes this member's current state to the rest of the broker: its assigned role, the
+    /// replication watermarks if it is master, and the master's address if it is a slave. A master
+    /// also reviews which slaves belong in the in-sync set.
     pub(super) fn refresh(&self) {
         let store = &self.broker.store;
         let now = self.now();
@@ -255,24 +256,30 @@ impl FailoverService {
             (member.assignment(), member.last_report().activity)
         };
 
-        // A master proposes a change of the in-sync set at once. Any other member has no replicated
-        // position and no lease, so it acknowledges nothing.
+        // A master reviews its in-sync set. The review returns whether it proposes a change.
         let review = |slaves: &mut SyncStateSetTracker| slaves.review(now, || store.hold_confirm());
-        let reviewed = match assignment {
+        let master_review = match assignment {
             AssignedReplicaRole::Lead(epoch) => self.with_slaves(epoch, review),
             _ => None,
         };
-        match reviewed {
-            Some((has_new_proposal, _)) => {
-                if has_new_proposal {
-                    self.report_now();
-                }
+        if let Some((has_new_proposal, _watermarks)) = master_review {
+            // Send a proposed change to the controller at once.
+            if has_new_proposal {
+                self.report_now();
             }
-            None => self.broker.replicas.set_marks(0, None, true),
+        } else {
+            // This member is not master. Without a replicated position and a lease, it acknowledges
+            // no send.
+            let replicated_position = 0;
+            let lease_until = None;
+            let has_enough_in_sync = true;
+            self.broker
+                .replicas
+                .set_marks(replicated_position, lease_until, has_enough_in_sync);
         }
 
-        // Withdraw the address of a lost master. Requests for the master are then held until there
-        // is a new one, instead of being forwarded.
+        // If the master is lost, publish an empty address. Requests that this slave would forward
+        // to the master then wait until there is a new master.
         let is_master_lost = matches!(
             activity,
             ReplicaActivityInEpoch::MasterRefused | ReplicaActivityInEpoch::MasterSilent
@@ -294,8 +301,9 @@ impl FailoverService {
         self.state_refreshed.notify_waiters();
     }
 
-    /// Applies `change` to the slave tracker of this epoch's master. Then makes messages visible
-    /// and releases responses as far as the new state allows.
+    /// Applies `change` to the tracker of the slaves, if this member is the master of `epoch`. Then
+    /// applies the resulting watermarks: confirmed messages become visible to consumers, and sends
+    /// that are sufficiently replicated are acknowledged.
     ///
     /// Returns the result of `change` and the new watermarks, or `None` if the epoch has ended.
     pub(super) fn with_slaves<T>(
@@ -312,32 +320,35 @@ impl FailoverService {
         } = &*self.broker;
         let config = node.config();
 
-        let (result, marks) = {
+        let (result, watermarks) = {
             let mut member = self.member();
-            let slaves = member.tracker(epoch)?;
-            let result = change(slaves);
-            let mut marks = slaves.marks(required_replicas(&config));
-            marks.has_enough_in_sync_replicas &= !member.is_isolated(self.now());
-            (result, marks)
+            let tracker = member.tracker(epoch)?;
+            let result = change(tracker);
+            let mut watermarks = tracker.marks(required_replicas(&config));
+
+            // An isolated master has lost a slave and its lease, and may already have been
+            // replaced.
+            watermarks.has_enough_in_sync_replicas &= !member.is_isolated(self.now());
+            (result, watermarks)
         };
 
-        // The lease lets an asynchronous master acknowledge messages before its slaves have them,
-        // because no other master can be elected until the lease ends.
-        let is_leased = marks.has_enough_in_sync_replicas && !is_synchronous(&config);
-        let lease = if is_leased {
-            marks.master_lease_until
+        // While an asynchronous master holds its lease, no other master can be elected. So until
+        // the lease ends, the master may acknowledge messages before its slaves have them.
+        let may_use_lease = watermarks.has_enough_in_sync_replicas && !is_synchronous(&config);
+        let lease_until = if may_use_lease {
+            watermarks.master_lease_until
         } else {
             None
         };
         replicas.set_marks(
-            marks.min_replicas_acked_offset,
-            lease,
-            marks.has_enough_in_sync_replicas,
+            watermarks.min_replicas_acked_offset,
+            lease_until,
+            watermarks.has_enough_in_sync_replicas,
         );
 
-        store.advance_confirm(marks.confirm_offset);
+        store.advance_confirm(watermarks.confirm_offset);
         acks.release_replicated(&store.watermarks(), replicas.replicated_position());
-        Some((result, marks))
+        Some((result, watermarks))
     }
 
     /// The confirm offset that the master of this epoch sends to its slaves; `None` if the epoch

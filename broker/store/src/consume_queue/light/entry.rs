@@ -225,9 +225,11 @@ fn encode_links(links: &[u64], out: &mut Vec<u8>) {
 }
 
 impl<'a> JournalEntry<'a> {
-    /// Appends the entry to `out`: its length, kind and point in the log, the fields of its
-    /// payload, the queue's name, and a trailer. The trailer repeats the length, so that the
-    /// journal can be read backwards, and ends with the CRC of all that precedes it.
+    /// Appends the encoded entry to `out`. An entry consists of its length, its kind, its point in
+    /// the commit log, the fields of its payload, the queue's name, and a trailer.
+    ///
+    /// The trailer repeats the length, so that the journal can be read backwards. It ends with the
+    /// CRC of all preceding bytes of the entry.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
 
@@ -240,7 +242,7 @@ impl<'a> JournalEntry<'a> {
             JournalPayload::Progress => 5,
             JournalPayload::TableEnd(_) => 6,
         };
-        out.extend_from_slice(&[0, 0, kind]); // The length is filled in below.
+        out.extend_from_slice(&[0, 0, kind]); // The two zeros are replaced by the length below.
         out.extend_from_slice(&self.commit_log_point.0.to_be_bytes());
 
         match &self.payload {
@@ -251,18 +253,18 @@ impl<'a> JournalEntry<'a> {
                 out.extend_from_slice(&unit.store_timestamp.to_be_bytes());
                 encode_links(&unit.links, out);
             }
-            JournalPayload::Head(head, former) => {
+            JournalPayload::Head(head, former_head) => {
                 head.encode(out);
-                if let Some(former) = former {
-                    former.encode(out);
+                if let Some(former_head) = former_head {
+                    former_head.encode(out);
                 }
             }
             JournalPayload::Progress => {}
-            JournalPayload::TableEnd(end) => encode_links(
+            JournalPayload::TableEnd(coverage) => encode_links(
                 &[
-                    end.fully_included_until,
-                    end.partly_included_until,
-                    end.expiry_applied_until,
+                    coverage.fully_included_until,
+                    coverage.partly_included_until,
+                    coverage.expiry_applied_until,
                 ],
                 out,
             ),
@@ -280,8 +282,9 @@ impl<'a> JournalEntry<'a> {
     /// Decodes the entry at the start of `bytes`, and returns it with its length. Returns `None` if
     /// it is incomplete or damaged.
     ///
-    /// An entry consists of its length, its kind, its point in the log, the fields of the kind, the
-    /// queue's name, the length again and a CRC. The module's documentation lists the kinds.
+    /// An entry consists of its length, its kind, its point in the commit log, the fields of its
+    /// payload, the queue's name, the length again, and a CRC. The module's documentation lists the
+    /// kinds.
     pub(super) fn decode(bytes: &'a [u8]) -> Option<(Self, usize)> {
         let length = usize::from(u16::from_be_bytes(*bytes.first_chunk()?));
         let (content, crc) = bytes.get(..length)?.split_last_chunk()?;
@@ -295,6 +298,7 @@ impl<'a> JournalEntry<'a> {
         let log_point = CommitLogPoint(fields.u64()?);
 
         let payload = match kind {
+            // A unit, which indexes one message. Kind 2 is the first unit of its queue.
             1 | 2 => {
                 let queue_offset = fields.i64().filter(|n| (0..i64::MAX).contains(n))?;
                 JournalPayload::Unit(LightQueueUnit {
@@ -306,7 +310,9 @@ impl<'a> JournalEntry<'a> {
                     links: fields.links(levels(queue_offset))?,
                 })
             }
+            // The head (the current state) of a queue.
             3 => JournalPayload::Head(LightQueueState::decode(&mut fields)?, None),
+            // The new head of a queue, followed by its former head.
             4 => JournalPayload::Head(
                 LightQueueState::decode(&mut fields)?,
                 Some(LightQueueState::decode(&mut fields)?),
@@ -320,14 +326,15 @@ impl<'a> JournalEntry<'a> {
             _ => return None,
         };
 
-        // The remaining bytes are the queue's name, which units and heads (kinds 1 to 4) must have.
-        let is_about_queue = kind <= 4;
-        if is_about_queue && fields.0.is_empty() {
+        // The remaining bytes are the queue's name. Units and heads (kinds 1 to 4) must have a name.
+        let name_bytes = fields.0;
+        let needs_name = kind <= 4;
+        if needs_name && name_bytes.is_empty() {
             return None;
         }
         let entry = Self {
             commit_log_point: log_point,
-            queue_name: std::str::from_utf8(fields.0).ok()?,
+            queue_name: std::str::from_utf8(name_bytes).ok()?,
             payload,
         };
         Some((entry, length))

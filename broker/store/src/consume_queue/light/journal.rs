@@ -54,21 +54,22 @@ impl JournalTail {
 }
 
 impl LightQueueJournal {
-    /// Opens the files up to the first gap, and deletes the files after it. The caller must
-    /// [cut](Self::cut) the journal at its last valid entry. The directory is created with the
-    /// first file.
+    /// Opens the journal's files up to the first gap between two files, and deletes the files after
+    /// that gap. The caller must then [cut](Self::cut) the journal after its last valid entry.
+    ///
+    /// `dir` need not exist: it is created when the first file is written.
     pub(super) fn open(dir: PathBuf, file_size: u64, disk: Arc<dyn Disk>) -> io::Result<Self> {
         let mut files = BTreeMap::new();
         let mut previous_end = None;
-        for base in numbered_files(&dir)? {
-            let path = dir.join(file_name(base));
-            if previous_end.is_some_and(|previous_end| previous_end != base) {
+        for file_start in numbered_files(&dir)? {
+            let path = dir.join(file_name(file_start));
+            if previous_end.is_some_and(|previous_end| previous_end != file_start) {
                 fs::remove_file(path)?;
                 continue;
             }
             let file = OpenOptions::new().read(true).write(true).open(path)?;
-            previous_end = Some(base.saturating_add(file.metadata()?.len()));
-            files.insert(base, Arc::new(LongLivedFile::from(file)));
+            previous_end = Some(file_start.saturating_add(file.metadata()?.len()));
+            files.insert(file_start, Arc::new(LongLivedFile::from(file)));
         }
 
         let end = previous_end.unwrap_or(0);
@@ -249,20 +250,21 @@ impl LightQueueJournal {
             .files_by_start_position
             .write()
             .split_off(&(position + 1));
-        for base in removed_files.keys().rev() {
-            fs::remove_file(self.dir.join(file_name(*base))).map_err(self.error("remove"))?;
+        for file_start in removed_files.keys().rev() {
+            fs::remove_file(self.dir.join(file_name(*file_start))).map_err(self.error("remove"))?;
             retry_on_shortage(|| self.sync_directory()).map_err(self.sync_error())?;
         }
 
-        // Shorten the last remaining file. Check its real length, because a failed write may have
-        // left bytes past `written_position`.
         watermarks.written_position = watermarks.written_position.min(position);
         watermarks.synced_position = watermarks.synced_position.min(position);
+
+        // Shorten the last remaining file. Check its real length, because a failed write may have
+        // left bytes past `written_position`.
         let last_file = self.files_by_start_position.read().clone().pop_last();
-        if let Some((base, file)) = last_file {
-            let length = watermarks.written_position - base;
-            if file.metadata().map_err(self.error("look at"))?.len() > length {
-                file.set_len(length).map_err(self.error("cut"))?;
+        if let Some((file_start, file)) = last_file {
+            let kept_file_len = watermarks.written_position - file_start;
+            if file.metadata().map_err(self.error("look at"))?.len() > kept_file_len {
+                file.set_len(kept_file_len).map_err(self.error("cut"))?;
                 self.disk.sync_data(&file).map_err(self.sync_error())?;
             }
         }
@@ -270,8 +272,8 @@ impl LightQueueJournal {
         // Finally, drop the removed entries from memory.
         let mut tail = self.tail.lock();
         tail.start_position = tail.start_position.min(position);
-        let kept_len = (position - tail.start_position) as usize;
-        tail.bytes.truncate(kept_len);
+        let kept_tail_len = (position - tail.start_position) as usize;
+        tail.bytes.truncate(kept_tail_len);
         Ok(())
     }
 

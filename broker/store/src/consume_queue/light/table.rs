@@ -47,9 +47,14 @@ impl LightQueueIndex {
         scan(read, from, visit).map_err(self.journal.error("read"))
     }
 
-    /// Reads the table and replays the journal. If either is damaged, starts an empty index.
+    /// Restores the head (the in-memory state) of each light queue: reads the saved table of heads,
+    /// and replays the journal on top of it. If the table or the journal is damaged, starts with an
+    /// empty index instead.
     pub(super) fn load(&self) -> Result<(), StoreError> {
         let mut heads = LightQueueStateTable::default();
+
+        // `coverage` says which part of the journal the table reflects. It is `None` if the table
+        // is damaged.
         let coverage = self
             .read_table(&mut heads)
             .map_err(self.journal.error("read"))?;
@@ -57,17 +62,20 @@ impl LightQueueIndex {
             return self.reset_for_rebuild();
         };
 
-        // The journal must still have all entries that the table does not treat as expired.
+        // The heads may point to any journal entry from `expiry_applied_until` on, so the journal
+        // must still reach back that far.
         if self.journal.start() > coverage.expiry_applied_until || self.journal.is_lost() {
             return self.reset_for_rebuild();
         }
 
+        // Replay the journal up to its last valid entry.
         let valid_end = self.scan_journal(coverage.fully_included_until, |position, entry| {
             heads.apply(position, entry);
-            true
+            true // Continue the scan.
         })?;
-        // The table may contain entries up to `partly_included_until`. If the valid journal ends
-        // earlier, some heads may point to entries that are lost.
+
+        // The saved heads may point to journal entries up to `partly_included_until`. If the valid
+        // part of the journal ends earlier, some of those entries are lost.
         if !(coverage.partly_included_until..=self.journal.end()).contains(&valid_end) {
             return self.reset_for_rebuild();
         }
@@ -134,28 +142,32 @@ impl LightQueueIndex {
         self.save(&mut progress, None)
     }
 
-    /// Writes the heads of all queues to a new file, which then replaces the saved table.
+    /// Writes the heads (the in-memory states) of all light queues to a new file, which then
+    /// replaces the saved table.
     ///
-    /// Messages keep arriving meanwhile. So the table contains all entries up to the journal's end
-    /// before the heads are written, and perhaps some up to its end afterwards. The table's last
-    /// entry records both positions. If the caller is about to truncate the journal, `cut` is the
-    /// journal's new end, and is used for both.
+    /// Messages keep arriving while the heads are written. So the table reflects all journal
+    /// entries up to `journal_end_before`, and perhaps some up to `journal_end_after`. The table's
+    /// last entry records both positions.
+    ///
+    /// A caller that is about to truncate the journal passes the journal's new end as `cut`. Both
+    /// positions are then `cut`.
     fn save(&self, progress: &mut SnapshotProgress, cut: Option<u64>) -> Result<(), StoreError> {
         let journal = &self.journal;
-        let current_ends = || {
+        let log_point_and_journal_end = || {
             let heads = self.queue_states.lock();
             (heads.dispatched_until, cut.unwrap_or_else(|| journal.end()))
         };
-        let (log_point, journal_end_before) = current_ends();
+        let (log_point, journal_end_before) = log_point_and_journal_end();
         progress.journal_end_at_last_attempt = journal_end_before;
 
-        let path = journal.dir.join(NEW_TABLE);
-        let write = || -> Result<SnapshotCoverage, StoreError> {
+        let new_table_path = journal.dir.join(NEW_TABLE);
+        let write_table = || -> Result<SnapshotCoverage, StoreError> {
+            // Write out the journal's buffered entries first.
             journal.write()?;
-            let file = File::create(&path).map_err(journal.error("create"))?;
+            let file = File::create(&new_table_path).map_err(journal.error("create"))?;
             let heads_len = self.write_heads(&file)?;
 
-            let (_, journal_end_after) = current_ends();
+            let (_, journal_end_after) = log_point_and_journal_end();
             let coverage = SnapshotCoverage {
                 fully_included_until: journal_end_before,
                 partly_included_until: journal_end_after,
@@ -163,7 +175,7 @@ impl LightQueueIndex {
             };
             let last_entry = JournalEntry {
                 commit_log_point: log_point,
-                queue_name: "",
+                queue_name: "", // This entry belongs to no queue.
                 payload: JournalPayload::TableEnd(coverage),
             };
             let mut bytes = Vec::new();
@@ -171,20 +183,21 @@ impl LightQueueIndex {
             write_all_at(&*journal.disk, &file, &bytes, heads_len)
                 .map_err(journal.error("write"))?;
 
-            // The heads point into the journal, so it must be durable before the table is.
+            // The heads point into the journal, so the journal must be durable before the table is.
             journal.write()?;
             journal.sync()?;
             journal
                 .disk
                 .sync_data(&file)
                 .map_err(journal.sync_error())?;
-            fs::rename(&path, journal.dir.join(TABLE)).map_err(journal.error("rename"))?;
+            fs::rename(&new_table_path, journal.dir.join(TABLE))
+                .map_err(journal.error("rename"))?;
             Ok(coverage)
         };
 
-        progress.saved_journal_positions = write().inspect_err(|_| {
-            // Usually the disk is full. Do not leave the incomplete file there.
-            let _ = fs::remove_file(&path);
+        progress.saved_journal_positions = write_table().inspect_err(|_| {
+            // The usual cause is a full disk, so do not leave the incomplete file behind.
+            let _ = fs::remove_file(&new_table_path);
         })?;
         journal.sync_directory().map_err(journal.sync_error())
     }
@@ -223,46 +236,54 @@ impl LightQueueIndex {
             })
     }
 
-    /// Raises the minimum offsets after log files were deleted, so that the log now starts at
-    /// `log_min`. Also deletes the journal files that contain only expired units. The work depends
-    /// only on the number of deleted messages.
+    /// Raises the minimum offsets of the light queues after old log files were deleted. `log_min`
+    /// is the new start of the log. Also deletes the journal files in which all entries have
+    /// expired.
+    ///
+    /// The cost depends only on the number of deleted messages.
     pub(crate) fn expire(&self, log_min: u64) -> Result<(), StoreError> {
         let mut progress = self.snapshot_progress.lock();
         let journal_end = self.journal.end();
 
-        // The journal is in the order of the log. Continue where the last call stopped, and move
-        // each queue's minimum past its units, up to the first entry whose record still exists.
+        // The journal has the same order as the log. Scan it from where the previous call stopped,
+        // up to the first live entry, that is, an entry whose record still exists. Each expired
+        // unit raises the minimum offset of its queue.
         let mut has_reached_live_entry = false;
         let expired_until =
             self.scan_journal(progress.expired_until_journal_position, |_, entry| {
-                let position = entry.commit_log_point.position();
-                if position >= log_min {
+                let record_position = entry.commit_log_point.position();
+                if record_position >= log_min {
                     has_reached_live_entry = true;
-                    return false;
+                    return false; // Stop the scan.
                 }
                 if let JournalPayload::Unit(unit) = &entry.payload {
-                    self.queue_states.lock().update(entry.queue_name, |head| {
-                        // Ignore a unit from before the queue was last removed or restarted.
-                        if head.min_phy_offset <= position {
-                            head.min_offset = head
-                                .min_offset
-                                .max(unit.queue_offset + 1)
-                                .min(head.max_offset);
-                        }
-                    });
+                    self.queue_states
+                        .lock()
+                        .update(entry.queue_name, |queue_state| {
+                            // If the queue was removed or restarted after this unit, the unit no longer
+                            // belongs to the queue.
+                            if queue_state.min_phy_offset <= record_position {
+                                queue_state.min_offset = queue_state
+                                    .min_offset
+                                    .max(unit.queue_offset + 1)
+                                    .min(queue_state.max_offset);
+                            }
+                        });
                 }
                 true
             })?;
         progress.expired_until_journal_position = expired_until;
 
-        // Save the table first, because the old table may need the files that are deleted here.
+        // Save the table of queue states before deleting journal files, because the previously
+        // saved table may still need those files.
         if self.journal.has_file_below(expired_until) {
-            self.save(&mut progress, None)?;
+            let journal_cut = None;
+            self.save(&mut progress, journal_cut)?;
             self.journal.remove_below(expired_until)?;
         }
 
-        // If the scan stopped before both a live entry and the journal's end, it found an entry
-        // that cannot be decoded.
+        // The scan normally stops at a live entry or at the journal's end. If it stopped anywhere
+        // else, the entry there cannot be decoded.
         if !has_reached_live_entry && expired_until < journal_end {
             return Err(self.damaged(expired_until));
         }
@@ -276,40 +297,48 @@ impl LightQueueIndex {
         ))
     }
 
-    /// Undoes the effects of the records from `position` on, and removes their entries from the
-    /// journal. `log_min` is the start of the log. Nothing may be appended or pushed meanwhile.
+    /// Rolls the index back for a log that is truncated at `position`: undoes the journal entries
+    /// of the records from `position` on, and removes these entries. `log_min` is the start of the
+    /// log.
+    ///
+    /// The caller must ensure that nothing is added to the index during this call.
     pub(crate) fn truncate_to(&self, position: u64, log_min: u64) -> Result<(), StoreError> {
         let mut progress = self.snapshot_progress.lock();
-        let log_point = CommitLogPoint::before(position);
-        if self.queue_states.lock().dispatched_until > log_point {
-            // Undo the entries from the newest backwards. `end` becomes the journal's new end.
-            let mut end = self.journal.end();
-            while let Some(start) = self.undo_last(end, log_point, log_min)? {
-                end = start;
+        let truncation_point = CommitLogPoint::before(position);
+        if self.queue_states.lock().dispatched_until > truncation_point {
+            // Undo the entries, newest first.
+            let mut new_journal_end = self.journal.end();
+            while let Some(undone_entry_start) =
+                self.undo_last(new_journal_end, truncation_point, log_min)?
+            {
+                new_journal_end = undone_entry_start;
             }
-            self.queue_states.lock().dispatched_until = log_point;
+            self.queue_states.lock().dispatched_until = truncation_point;
 
             progress.expired_until_journal_position =
-                progress.expired_until_journal_position.min(end);
-            progress.journal_end_at_last_attempt = progress.journal_end_at_last_attempt.min(end);
+                progress.expired_until_journal_position.min(new_journal_end);
+            progress.journal_end_at_last_attempt =
+                progress.journal_end_at_last_attempt.min(new_journal_end);
 
-            // If the saved table may contain entries that were undone, replace it before the
-            // journal is truncated.
-            if end < progress.saved_journal_positions.partly_included_until {
-                match retry_on_shortage(|| self.save(&mut progress, Some(end))) {
-                    // There is no space for a new table, and the old one is wrong, so delete it.
-                    // The next startup may then have to rebuild the index.
+            // If the saved table of heads may reflect entries that were undone, save a new table
+            // before the journal is truncated.
+            if new_journal_end < progress.saved_journal_positions.partly_included_until {
+                match retry_on_shortage(|| self.save(&mut progress, Some(new_journal_end))) {
+                    // There is no space for a new table. The saved table is wrong now, so delete
+                    // it. The next startup may then have to rebuild the index.
                     Err(error) if error.is_disk_full() => self.remove_table(&mut progress)?,
                     other => other?,
                 }
             }
 
-            self.journal.cut(end)?;
+            self.journal.cut(new_journal_end)?;
 
-            // Record how far the index now covers the log. Otherwise the journal's last entry may
-            // be older than the start of the log, as if entries were lost. On a full disk, the new
-            // entry stays in memory until a later write.
-            self.append_progress(log_point);
+            // Append a progress entry, which records how far the index now covers the log. Without
+            // it, the journal's last entry could be older than the start of the log, which would
+            // look like lost entries.
+            self.append_progress(truncation_point);
+
+            // If the disk is full, the progress entry stays in memory until a later write.
             match retry_on_shortage(|| self.journal.write()) {
                 Err(error) if error.is_disk_full() => {}
                 result => result.and_then(|()| self.journal.sync())?,
@@ -328,9 +357,12 @@ impl LightQueueIndex {
         synced.map_err(self.journal.sync_error())
     }
 
-    /// Undoes the journal entry that ends at `end`, and returns its start. Returns `None` if the
-    /// journal has no entry left, or if the entry must stay because its point in the log is at or
-    /// before `kept_until`. `log_min` is the start of the log.
+    /// Undoes the journal entry that ends at the journal position `end`, and returns the position
+    /// at which the entry starts. `log_min` is the start of the commit log.
+    ///
+    /// Returns `None` if there is nothing more to undo: either the journal has no entry left, or
+    /// the entry belongs to the part of the commit log that is kept (up to and including
+    /// `kept_until`).
     fn undo_last(
         &self,
         end: u64,
@@ -341,19 +373,20 @@ impl LightQueueIndex {
             return Ok(None);
         }
 
-        // An entry's trailer begins with the entry's length, which gives the entry's start.
+        // An entry ends with a trailer, whose first two bytes hold the entry's length.
         let mut buffer = [0; MAX_ENTRY];
-        let trailer = end.saturating_sub(TRAILER as u64);
+        let trailer_start = end.saturating_sub(TRAILER as u64);
         self.journal
-            .read(trailer, &mut buffer[..TRAILER])
+            .read(trailer_start, &mut buffer[..TRAILER])
             .map_err(self.journal.error("read"))?;
-        let start = end.saturating_sub(u64::from(u16::from_be_bytes([buffer[0], buffer[1]])));
+        let entry_len = u16::from_be_bytes([buffer[0], buffer[1]]);
+        let start = end.saturating_sub(u64::from(entry_len));
 
-        let n = self
+        let read_len = self
             .journal
             .read(start, &mut buffer)
             .map_err(self.journal.error("read"))?;
-        let (entry, _) = JournalEntry::decode(&buffer[..n])
+        let (entry, _) = JournalEntry::decode(&buffer[..read_len])
             .filter(|(_, length)| start + *length as u64 == end)
             .ok_or_else(|| self.damaged(start))?;
         if entry.commit_log_point <= kept_until {
@@ -362,8 +395,8 @@ impl LightQueueIndex {
 
         match entry.payload {
             JournalPayload::Unit(unit) => self.undo_unit(entry.queue_name, unit)?,
-            JournalPayload::Head(_, former) => {
-                self.restore_head(entry.queue_name, former.unwrap_or_default(), log_min)?;
+            JournalPayload::Head(_, former_head) => {
+                self.restore_head(entry.queue_name, former_head.unwrap_or_default(), log_min)?;
             }
             JournalPayload::Progress | JournalPayload::TableEnd(_) => {}
         }

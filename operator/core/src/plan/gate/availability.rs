@@ -134,9 +134,11 @@ impl SafetyGate<'_> {
         (!is_replaced).then_some(candidate)
     }
 
-    /// Checks that a restart does not take away the last writable queues of a topic while another
-    /// group is about to provide some. If no group is about to, waiting would not help, so the
-    /// restart is allowed.
+    /// Checks that restarting `pod` does not needlessly take away the last writable queues of a
+    /// topic.
+    ///
+    /// The restart waits only if another group is about to provide writable queues. If there is no
+    /// such group, waiting would not help, so the restart is allowed.
     pub(super) fn restart_keeps_queues(
         &self,
         desired: &DesiredPod,
@@ -146,28 +148,33 @@ impl SafetyGate<'_> {
             return Ok(());
         };
 
-        // The restart is harmless unless it interrupts the group's producers, as that of a master
-        // with a fixed role does.
+        // Two kinds of restart interrupt the group's producers. The first is the restart of a
+        // master with a fixed role, because no other broker takes over.
         let is_fixed_master =
             !self.cluster.elects_master(desired.group) && group.master.as_ref() == Some(&pod.name);
-        // So does the restart of an in-sync broker in synchronous mode, because the master rejects
-        // messages while its slave is down.
+
+        // The second is the restart of an in-sync broker in synchronous mode, because the master
+        // rejects messages while its slave is down.
         let is_synchronous_replica = self.cluster.mode == ClusterMode::MasterSlaveSync
             && pod.ready
             && group
                 .broker(desired.ordinal)
                 .is_some_and(|b| b.in_sync == Some(true));
+
         let interrupts_producers =
             (is_fixed_master || is_synchronous_replica) && group.accepts_messages(self.observed);
+
+        // A master that is still registering is not ready, but already serves the producers that
+        // have its route. So its restart is not harmless either.
         if !interrupts_producers && !self.is_registering(pod) {
             return Ok(());
         }
 
         match self.awaited_group(desired.group) {
-            Some(other) => StepRisk::LastWritableQueue.waits(format!(
+            Some(awaited_group) => StepRisk::LastWritableQueue.waits(format!(
                 "{} is restarted when {} takes messages",
                 pod.name,
-                self.name(other)
+                self.name(awaited_group)
             )),
             None => Ok(()),
         }
@@ -226,31 +233,35 @@ impl SafetyGate<'_> {
         ))
     }
 
-    /// Checks that a broker may stop accepting messages without interrupting producers
-    /// unnecessarily. `restarts` are the restarts of the same plan.
+    /// Checks that the broker `pod` may stop accepting messages without interrupting producers
+    /// unnecessarily. `restarts` are the restarts that are planned in the same reconcile.
     ///
-    /// Only a master ever has to wait: for its handover, for another group that is about to accept
-    /// messages, or for a restart in another group.
+    /// Only a master ever has to wait. It waits until it has handed its role to a successor, until
+    /// another group accepts messages, or until a pod of another group has restarted.
     pub(super) fn fence_keeps_queues(
         &self,
         pod: &str,
         restarts: &[PodRestart],
     ) -> Result<(), StepBlocker> {
         let group = names::group_of(pod).and_then(|group| self.group(group));
-        // While no name server responds, no broker is ready and the group seems to have no master.
-        // Clients keep their routes, though, so a broker that itself reports the master role is
-        // treated as the master too.
-        let is_its_master = |group: &&ObservedBrokerGroup| {
-            let has_master_role = group.brokers.iter().any(|b| {
-                b.pod == pod && b.role == Some(BrokerStatusRole::Master) && b.in_sync == Some(true)
+
+        // While no name server responds, no broker is ready, so `group.master` is `None`. But
+        // clients keep their routes and still send to the master. So a broker that reports the
+        // master role itself also counts as the master.
+        let has_pod_as_master = |group: &&ObservedBrokerGroup| {
+            let has_master_role = group.brokers.iter().any(|broker| {
+                broker.pod == pod
+                    && broker.role == Some(BrokerStatusRole::Master)
+                    && broker.in_sync == Some(true)
             });
             has_master_role || group.master.as_deref() == Some(pod)
         };
-        let Some(group) = group.filter(is_its_master) else {
+        let Some(group) = group.filter(has_pod_as_master) else {
             return Ok(());
         };
 
-        // A fenced master hands over if its group can hold an election and has a successor.
+        // A master that the spec fences hands its role to another broker, if its group can hold an
+        // election and has a successor.
         let has_controller = group
             .failover
             .as_ref()
@@ -264,29 +275,34 @@ impl SafetyGate<'_> {
             names::group_of(&restart.pod).is_some_and(|other| other != group.group)
         });
 
-        // Find what the broker has to wait for. `condition` completes the message below.
-        let condition = if hands_over {
+        // Find the event that the master has to wait for. The text completes the message below.
+        let awaited_event = if hands_over {
             "it has handed over".to_owned()
         } else if let Some(other) = self.awaited_group(group.group) {
             format!("{} takes messages", self.name(other))
         } else if let Some(restart) = restart_in_other_group {
-            // The next plan sees whether that group accepts messages without the restarted pod.
+            // That restart may stop the other group from accepting messages. The next reconcile
+            // will see whether it has.
             format!("{} is restarted", restart.pod)
         } else {
             return Ok(());
         };
-        StepRisk::LastWritableQueue.waits(format!("{pod} stops taking messages when {condition}"))
+        StepRisk::LastWritableQueue
+            .waits(format!("{pod} stops taking messages when {awaited_event}"))
     }
 
-    /// Checks that a group can be closed without taking away the last writable queues of a topic,
-    /// for the clients of any listener. Its master must also be registered, so that its ordered
-    /// topics are known.
+    /// Checks that `group` can be closed, that is, stop accepting messages permanently before its
+    /// removal.
+    ///
+    /// Every topic must keep a writable queue, and the clients of every listener must be able to
+    /// reach such a queue. The group's master must also be registered, so that its ordered topics
+    /// are known.
     pub(super) fn close_keeps_queues(&self, group: i32) -> Result<(), StepBlocker> {
-        let staying_groups = &self.cluster.broker.desired_groups;
+        let remaining_groups = &self.cluster.broker.desired_groups;
 
-        // While a master copies its log back from a slave, it does not know its ordered topics, so
-        // the check of their keys would miss them. Wait until it registers, which it does only when
-        // the copy is complete.
+        // A master that is still copying its log back from a slave does not know its ordered topics
+        // yet. The check that protects the order of messages would miss these topics. So wait until
+        // the master registers, which it does only when the copy is complete.
         let master = self
             .inventories()
             .get(&group)
@@ -297,12 +313,12 @@ impl SafetyGate<'_> {
             return StepRisk::KeyOrder.waits(format!("{} is not registered", master.name));
         }
 
-        // A group that is fenced already has no writable queues to lose.
+        // A group that is fenced accepts no messages already, so it has no writable queues to lose.
         if !may_accept_messages(self.cluster, group) {
             return Ok(());
         }
 
-        if !staying_groups
+        if !remaining_groups
             .iter()
             .any(|other| may_accept_messages(self.cluster, *other))
         {
@@ -312,12 +328,12 @@ impl SafetyGate<'_> {
             );
         }
 
-        // Wait for a remaining group that is needed to replace the queues, but accepts no messages
-        // yet. Unlike a restart, closing takes the queues away permanently, so it also waits for
-        // ignored groups.
+        // Wait if a remaining group is needed to replace the queues of `group`, but accepts no
+        // messages yet. A restart would wait only for `Pending` groups. Closing is permanent, so it
+        // also waits for `Ignored` groups.
         let states = [GroupSendState::Pending, GroupSendState::Ignored].into_iter();
         let mut needed_groups = states.filter_map(|state| self.needed_group(group, state));
-        match needed_groups.find(|other| staying_groups.contains(other)) {
+        match needed_groups.find(|other| remaining_groups.contains(other)) {
             Some(other) => StepRisk::LastWritableQueue
                 .waits(format!("{} takes no messages yet", self.name(other))),
             None => self.close_keeps_listeners(group),
@@ -350,7 +366,8 @@ impl SafetyGate<'_> {
     /// Checks that each topic keeps a writable queue if `group` is interrupted together with the
     /// `interrupted` groups.
     ///
-    /// Topics that only one group has are exempt, because any order of restarts interrupts them.
+    /// A topic that exists in only one group is exempt, because every order of restarts interrupts
+    /// that topic.
     pub(super) fn keeps_shared_topics(
         &self,
         group: i32,
@@ -360,14 +377,16 @@ impl SafetyGate<'_> {
             return Ok(());
         }
 
+        // A group's inventory lists the topics of its master. Without the inventories of all
+        // groups, the check is impossible, so wait.
         let inventories = self.inventories();
         let mut groups = self.cluster.broker.groups.keys();
         if let Some(silent_group) = groups.find(|other| !inventories.contains_key(other)) {
             return StepRisk::LastWritableQueue.waits(self.no_answer(*silent_group));
         }
 
-        // Look for a topic that other groups have too, but only groups that are interrupted
-        // already.
+        // Look for a shared topic for which `group` has the last writable queues: other groups
+        // serve the topic too, but all of them are interrupted already.
         let has_last_queues = |topic: &&String| {
             let mut others = self.other_groups_serving(topic, group).peekable();
             others.peek().is_some() && others.all(|other| interrupted.contains(&other))
@@ -384,10 +403,11 @@ impl SafetyGate<'_> {
 
     /// Checks that the group of a broker can still elect a master after the broker stops.
     ///
-    /// A dledger group must keep a majority of members that are up and caught up. A member that is
-    /// not part of that majority may restart at any time. With failover, the master must reach the
-    /// controller: without the controller it cannot be replaced, and it keeps waiting for a slave
-    /// that is gone.
+    /// - A dledger group must keep a majority of members that are up and caught up. A member that
+    ///   is down or lagging does not count towards that majority, so it may restart at any time.
+    /// - In a group with failover, the master must reach the controller, which runs in the name
+    ///   servers. Without the controller, a stopped master is not replaced, and a running master
+    ///   keeps waiting for a stopped slave.
     pub(super) fn keeps_quorum(
         &self,
         desired: &DesiredPod,
@@ -397,36 +417,37 @@ impl SafetyGate<'_> {
             return Ok(());
         };
 
-        let name = &group.name;
-        let id = names::member_id(desired.ordinal);
+        let group_name = &group.name;
+        let member_id = names::member_id(desired.ordinal);
 
-        // `why` is the reason to wait, or `None` if the broker may stop.
-        let why = match (&group.raft, &group.failover) {
+        // `wait_reason` is `None` if the broker may stop.
+        let wait_reason = match (&group.raft, &group.failover) {
             // A dledger group with a leader.
             (Some(raft), _) => {
-                let (remaining, quorum) = raft.quorum_without(&id);
-                (raft.active.contains(&id) && remaining < quorum).then(|| {
+                let (remaining, quorum) = raft.quorum_without(&member_id);
+                (raft.active.contains(&member_id) && remaining < quorum).then(|| {
                     format!(
-                        "{remaining} of the {} members of {name} would be up and caught up without it, and {quorum} are needed",
+                        "{remaining} of the {} members of {group_name} would be up and caught up without it, and {quorum} are needed",
                         raft.voters.len()
                     )
                 })
             }
             // A group with failover.
             (None, Some(failover)) => (pod.ready && !failover.has_controller)
-                .then(|| format!("{name} has no master that reaches a majority of the name servers")),
-            // A dledger group without a leader, or a group with fixed roles, which needs no quorum.
+                .then(|| format!("{group_name} has no master that reaches a majority of the name servers")),
+            // Either a dledger group without a leader, whose quorum is unknown, or a group with
+            // fixed roles, which needs no quorum.
             (None, None) => (pod.ready && self.cluster.mode == ClusterMode::DLedger).then(|| {
                 let member_count = group.brokers.len();
                 format!(
-                    "without an answer from the leader of {name} it is unknown how many of its {member_count} members are up and caught up, and {} are needed",
+                    "without an answer from the leader of {group_name} it is unknown how many of its {member_count} members are up and caught up, and {} are needed",
                     ObservedRaftGroup::quorum(member_count)
                 )
             }),
         };
 
-        why.map_or(Ok(()), |why| {
-            StepRisk::Quorum.waits(format!("{} is not restarted: {why}", pod.name))
+        wait_reason.map_or(Ok(()), |wait_reason| {
+            StepRisk::Quorum.waits(format!("{} is not restarted: {wait_reason}", pod.name))
         })
     }
 

@@ -34,10 +34,11 @@ impl SafetyGate<'_> {
     /// Checks that a group is drained: none of its brokers accepts messages, no message has arrived
     /// for a while, and all messages have been consumed.
     ///
-    /// The master counts the unread messages. Its count is trusted only if no slave has messages
-    /// that it lacks, and if it knows all consumer groups that read its topics.
+    /// The number of unread messages comes from the group's master. That number is trusted only if
+    /// no slave has messages that the master lacks, and if the master knows all consumer groups
+    /// that read its topics.
     pub(super) fn is_drained(&self, group: i32) -> Result<(), StepBlocker> {
-        let is_open = |pod: &&ObservedPod| {
+        let is_writable_member = |pod: &&ObservedPod| {
             let accepts_messages = pod.server.as_ref().is_some_and(|server| {
                 server
                     .values
@@ -46,8 +47,8 @@ impl SafetyGate<'_> {
             });
             names::group_of(&pod.name) == Some(group) && accepts_messages
         };
-        if let Some(open_pod) = self.observed.pods.iter().find(is_open) {
-            return StepRisk::LastCopy.waits(format!("{} still takes messages", open_pod.name));
+        if let Some(writable_pod) = self.observed.pods.iter().find(is_writable_member) {
+            return StepRisk::LastCopy.waits(format!("{} still takes messages", writable_pod.name));
         }
 
         if let Some(slave) = self.diverged_slave(group) {
@@ -55,7 +56,9 @@ impl SafetyGate<'_> {
                 "{slave} is not in sync, and may have messages that its master lacks"
             ));
         }
-        if !readers::missing_readers_of_group(self.cluster, self.inventories(), group).is_empty() {
+        let unknown_consumer_groups =
+            readers::missing_readers_of_group(self.cluster, self.inventories(), group);
+        if !unknown_consumer_groups.is_empty() {
             return StepRisk::LastCopy.waits(format!(
                 "{} does not know all consumer groups that read its topics yet",
                 self.name(group)
@@ -139,48 +142,58 @@ impl SafetyGate<'_> {
         Ok(())
     }
 
-    /// Implements [`Self::can_spare_slave`] for a group with fixed roles: the master must be ready
-    /// and have its new settings, and no message may exist only on a slave that is removed.
+    /// Implements [`Self::can_spare_slave`] for a group with fixed roles. The master must be ready
+    /// and run with the settings of the current spec. No message may exist only on a slave that is
+    /// to be removed.
+    ///
+    /// The reason in the error names the condition that is not met yet, such as "the master is
+    /// ready".
     fn can_spare_fixed_slave(&self, group: &ObservedBrokerGroup) -> Result<(), StepBlocker> {
         let cluster = self.cluster;
         let observed = self.observed;
-        let set = names::broker_group(&cluster.name, group.group);
-        let master = names::broker_pod(&cluster.name, group.group, 0);
+        let stateful_set = names::broker_group(&cluster.name, group.group);
+        let master_name = names::broker_pod(&cluster.name, group.group, 0);
 
-        // The master must run, and Kubernetes must have processed the last change of its
-        // StatefulSet. Without the target revision, it is unknown whether the master has its new
-        // settings.
-        let master_pod = observed.pod(&master).filter(|pod| !pod.terminating);
+        // The master's pod must exist, and its StatefulSet must have a target revision. That
+        // revision is known once Kubernetes has processed the StatefulSet's last change, and is
+        // needed below to tell whether the master has its new settings.
+        let master_pod = observed.pod(&master_name).filter(|pod| !pod.terminating);
         let Some((master_pod, revision)) =
-            master_pod.zip(target_revision(observed.stateful_set(&set)))
+            master_pod.zip(target_revision(observed.stateful_set(&stateful_set)))
         else {
-            return StepRisk::LastCopy.waits(format!("{master} is running"));
+            return StepRisk::LastCopy.waits(format!("{master_name} is running"));
         };
 
         // With its old settings, the master may still wait for a slave to acknowledge each message.
-        let (objects, _) = build_effective(cluster, observed);
-        if master_pod.server.is_none() || outdated(&objects, master_pod, &revision).is_some() {
-            let why = format!("{master} runs with its new settings");
+        let (desired_objects, _) = build_effective(cluster, observed);
+        let has_new_settings = master_pod.server.is_some()
+            && outdated(&desired_objects, master_pod, &revision).is_none();
+        if !has_new_settings {
+            let why = format!("{master_name} runs with its new settings");
             return StepRisk::LastWritableQueue.waits(why);
         }
 
         // A master that has lost its volume copies the log from a slave before it becomes ready.
         if !master_pod.ready {
-            return StepRisk::LastCopy.waits(format!("{master} is ready"));
+            return StepRisk::LastCopy.waits(format!("{master_name} is ready"));
         }
 
-        // The remaining slaves must have caught up. If no slave remains, so must each slave that
-        // runs but does not follow the master, because it may have the only copy of some messages.
+        // The slaves that remain must have caught up with the master.
+        //
+        // If no slave remains, check the slaves that are to be removed instead, but only those that
+        // run without being ready. Such a slave does not follow the master, and may have the only
+        // copy of some messages.
         let desired_size = cluster.broker.replicas_per_group;
-        let refuses_master = |ordinal: &i32| {
+        let runs_without_following = |ordinal: &i32| {
             let pod = observed.pod(&names::broker_pod(&cluster.name, group.group, *ordinal));
             pod.is_some_and(|pod| pod.server.is_some() && !pod.ready && !pod.ignored)
         };
-        let mut ordinals = Vec::from_iter(1..desired_size);
+        let mut slaves_to_check = Vec::from_iter(1..desired_size);
         if desired_size == 1 {
-            ordinals.extend((1..cluster.broker.replicas(group.group)).filter(refuses_master));
+            slaves_to_check
+                .extend((1..cluster.broker.replicas(group.group)).filter(runs_without_following));
         }
-        have_caught_up(group, &ordinals)
+        have_caught_up(group, &slaves_to_check)
     }
 
     /// Checks that, while failover is being turned off, a slave gets its fixed role only if the
@@ -286,10 +299,11 @@ impl SafetyGate<'_> {
         self.keeps_quorum(desired, pod)
     }
 
-    /// Checks that a pod's volume can be replaced by one of the storage class of its pool.
+    /// Checks that a pod's volume can be replaced by a new volume that has the storage class of the
+    /// pod's pool.
     ///
-    /// The rules are those of [`Self::can_spare_volume`], except that a master may hand over first.
-    /// The StatefulSet must already have the new claim template.
+    /// The rules are those of [`Self::can_spare_volume`], except that the pod may be a master if it
+    /// can first hand its role over to another broker.
     pub(super) fn can_replace_volume(
         &self,
         desired: &DesiredPod,
@@ -299,12 +313,15 @@ impl SafetyGate<'_> {
         let observed = self.observed;
         let set = &desired.stateful_set;
 
-        // Otherwise the new volume would be created with the old class again.
+        // The StatefulSet's claim template must already have the pool's storage class. Otherwise
+        // the new volume would be created with the old class again.
         let templates = observed
             .stateful_set(set)
             .and_then(|set| set.spec.as_ref()?.volume_claim_templates.as_deref());
         let pool = cluster.broker.pool(desired.group);
-        if templates.map(claim_class) != Some(pool.storage_class_name.as_ref()) {
+        let template_class = templates.map(claim_class);
+        let desired_class = pool.storage_class_name.as_ref();
+        if template_class != Some(desired_class) {
             return StepRisk::LastCopy
                 .waits(format!("{set} does not have its new claim template yet"));
         }
@@ -322,12 +339,12 @@ impl SafetyGate<'_> {
         self.keeps_quorum(desired, pod)
     }
 
-    /// Checks that all other brokers of the group are healthy and have every message, on volumes
-    /// that are not being deleted. Unhealthy pods outside the group can delay the step too; see
-    /// [`Self::need_not_wait_for`].
+    /// Checks that the messages on the volume of `pod` have other copies: all other brokers of its
+    /// group must be healthy and have every message, on volumes that are not being deleted. An
+    /// unhealthy pod outside the group can also fail the check; see [`Self::need_not_wait_for`].
     ///
-    /// If `hands_over` is true, the pod may be the master, because another broker takes its role
-    /// first.
+    /// `hands_over` says whether another broker takes over the master role before the volume is
+    /// deleted. Only then may `pod` be the master.
     fn has_other_copies(
         &self,
         desired: &DesiredPod,
@@ -339,9 +356,11 @@ impl SafetyGate<'_> {
             Some(group) if desired.component == ClusterComponent::Broker => group,
             _ => return risk.waits("a name server copies nothing from others"),
         };
-        let name = &group.name;
+        let group_name = &group.name;
         if group.brokers.len() < 2 {
-            return risk.waits(format!("it has the only copy of the messages of {name}"));
+            return risk.waits(format!(
+                "it has the only copy of the messages of {group_name}"
+            ));
         }
 
         let role = group.broker(desired.ordinal).and_then(|broker| broker.role);

@@ -17,39 +17,41 @@ impl BrokerMetadataInventory {
     }
 }
 
-/// Plans the copies that tell the master `to` about consumer groups that read its topics but have
-/// offsets only on other masters. Each such reader is copied from the first of the `others` that
-/// knows it.
+/// Plans how the master `to` learns of the readers that it is missing.
 ///
-/// `inventory` is the inventory of `to`. The `ignored_groups` are never copied.
+/// A reader of a topic is a consumer group with offsets in that topic. A reader is missing if `to`
+/// has the topic, but only other masters have the group's offsets. Each missing reader is copied
+/// from the first master in `others` that knows the reader.
+///
+/// `inventory` lists the metadata of `to`. The `ignored_groups` are never copied.
 pub(super) fn missing_readers<'a>(
     to: &str,
     inventory: &BrokerMetadataInventory,
     others: impl Iterator<Item = (&'a String, &'a BrokerMetadataInventory)>,
     ignored_groups: &[String],
 ) -> Vec<PlannedMetadataCopy> {
-    // The (topic, consumer group) pairs that `to` already knows. Each pair that is planned below is
-    // added, so that it is not copied from a second master.
+    // The `(topic, consumer group)` pairs that `to` already knows. The loop below also inserts each
+    // pair that it plans to copy, so that no pair is copied from two masters.
     let mut known_pairs = BTreeSet::new();
     for topic in inventory.readers.keys() {
         known_pairs.extend(inventory.readers_of(topic).map(|group| (topic, group)));
     }
 
     let mut copies = Vec::new();
-    for (from, other) in others {
+    for (from, other_inventory) in others {
         let mut copy = PlannedMetadataCopy {
             from: from.clone(),
             to: to.to_owned(),
             ..PlannedMetadataCopy::default()
         };
         for (topic, summary) in &inventory.topics {
-            // Skip a topic that has no queues on `to`. Skip a static topic too: its offsets belong
-            // to its logical queues, which never come or go.
+            // Skip a topic that has no queues on `to`. Skip a static topic too, because its offsets
+            // belong to logical queues, and scaling neither adds nor removes those.
             if summary.lacks_queues || summary.logical_queues.is_some() {
                 continue;
             }
 
-            for group in other.readers_of(topic) {
+            for group in other_inventory.readers_of(topic) {
                 if !ignored_groups.contains(group) && known_pairs.insert((topic, group)) {
                     let groups = copy.readers.entry(topic.clone()).or_default();
                     groups.insert(group.clone());

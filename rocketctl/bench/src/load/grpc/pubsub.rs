@@ -23,8 +23,8 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// first send.
 const SUBSCRIBE_TIME: Duration = Duration::from_millis(500);
 
-/// Sends at the fixed rate of `load` while push consumers receive the messages, and reports the
-/// latencies of sends and deliveries after the warm-up.
+/// Sends messages at the fixed rate of `load`, while push consumers receive them. Reports the send
+/// and delivery latencies that were measured after the warm-up.
 pub(super) async fn run(
     load: &BenchWorkload,
     address: SocketAddr,
@@ -47,36 +47,42 @@ pub(super) async fn run(
     }
     let mut consumers =
         start_consumers(load, address, subscribers, &topics, &stats, started_at).await?;
+
+    // Give the consumers time to subscribe.
     tokio::time::sleep(SUBSCRIBE_TIME).await;
 
     let (mut schedule, timer) = SendSchedule::start(rate)?;
     // SAFETY: An `OwnedFd` keeps its descriptor open and unchanged until it is dropped.
     let timer = unsafe { AsyncFd::register(timer) }.map_err(std::io::Error::from)?;
 
-    // Sends at the scheduled rate for some time. Each send runs in a task of its own.
+    // Sends at the scheduled rate for `duration`. Each send runs in a task of its own.
     let mut send_for = async |duration: Duration| {
         let send_deadline = Instant::now() + duration;
         while Instant::now() < send_deadline {
-            // Wait for the timer's next tick, and clear it.
+            // Wait for the timer's next tick. Reading the timer's 8-byte tick counter resets the
+            // counter.
             let mut ready = timer.readable().await?;
             let _ = rustix::io::read(timer.get_ref(), &mut [0u8; 8]);
             ready.clear_ready();
 
-            while let Some((number, due)) = schedule.next_due(Instant::now()) {
+            while let Some((number, due_at)) = schedule.next_due(Instant::now()) {
                 let message = PubSubMessage::new(number, topics.len(), load.queues);
                 let client = producers[number as usize % producers.len()].clone();
                 let topic = topics[message.topic].clone();
                 let stats = Arc::clone(&stats);
 
-                // The body carries the due time, from which a consumer computes the delivery
-                // latency.
-                let body = stats.lock().timed_body(*body_size, due - started_at).into();
-                stats.lock().record_send(due);
+                // The body carries the time at which the send was due. A consumer computes the
+                // delivery latency from that time.
+                let body = stats
+                    .lock()
+                    .timed_body(*body_size, due_at - started_at)
+                    .into();
+                stats.lock().record_send(due_at);
                 tokio::spawn(async move {
                     let tag = format!("t{}", message.tag);
                     let keys = vec![format!("order-{}", message.key)];
                     let result = client.send(&topic, number.into(), (tag, keys), body).await;
-                    stats.lock().record_send_response(due.elapsed(), result);
+                    stats.lock().record_send_response(due_at.elapsed(), result);
                 });
             }
         }
@@ -85,9 +91,9 @@ pub(super) async fn run(
 
     // Warm up, and then measure.
     send_for(load.warmup).await?;
-    let start = stats.lock().begin_measurement(load)?;
+    let measurement_start = stats.lock().begin_measurement(load)?;
     send_for(load.duration).await?;
-    let report = stats.lock().report(load, start)?;
+    let report = stats.lock().report(load, measurement_start)?;
 
     // Wait for the outstanding responses and deliveries.
     let drain_deadline = Instant::now() + DRAIN_TIMEOUT;
@@ -95,7 +101,7 @@ pub(super) async fn run(
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
 
-    // A consumer task runs forever unless it fails, so one that has ended has an error.
+    // A consumer task runs forever unless it fails. So if a task has ended, return its error.
     if let Some(consumer_result) = consumers.try_join_next() {
         consumer_result?.context("a consumer")?;
     }
@@ -115,16 +121,16 @@ async fn start_consumers(
     let groups = subscribers.group_names(load);
     let clients_per_group = subscribers.connections.div_ceil(groups.len());
 
-    // Assign the clients to the groups in turn. Within a group, client `i` takes every
-    // `clients_per_group`-th topic, starting with topic `i`.
+    // Assign the clients to the groups round-robin. Within a group, a client starts with the topic
+    // at `index_in_group`, and takes every `clients_per_group`-th topic from there.
     let mut consumers = JoinSet::new();
-    for (number, group) in groups
+    for (consumer_number, group) in groups
         .iter()
         .cycle()
         .take(subscribers.connections)
         .enumerate()
     {
-        let index_in_group = number / groups.len();
+        let index_in_group = consumer_number / groups.len();
         let assigned_topics: Vec<String> = topics
             .iter()
             .skip(index_in_group)
@@ -132,8 +138,9 @@ async fn start_consumers(
             .cloned()
             .collect();
 
-        // The client numbers below `load.connections` belong to the producers.
-        let client = GrpcBenchClient::connect(address, load.connections + number).await?;
+        // Producers use the client numbers below `load.connections`, so the numbers of consumers
+        // start there.
+        let client = GrpcBenchClient::connect(address, load.connections + consumer_number).await?;
         let settings = consumer_settings(client_type::PUSH_CONSUMER, group, &assigned_topics);
         client.start(settings).await?;
 
@@ -155,10 +162,11 @@ async fn consume(
     stats: Arc<Mutex<PubSubStats>>,
     started_at: Instant,
 ) -> Result<()> {
+    const BATCH_SIZE: i32 = 32;
     let request = ReceiveMessageRequest {
         auto_renew: true,
         invisible_duration: None,
-        ..super::receive_request(&group, &topic, 32)
+        ..super::receive_request(&group, &topic, BATCH_SIZE)
     };
 
     loop {
@@ -181,14 +189,14 @@ async fn consume(
                 .record_delivery(started_at.elapsed(), &message.body);
 
             // Acknowledge in the background, so that the next receive is not delayed.
-            let entry = ack_entry(message).context("a message without a receipt handle")?;
+            let ack = ack_entry(message).context("a message without a receipt handle")?;
             stats.lock().unanswered += 1;
             let client = client.clone();
             let stats = Arc::clone(&stats);
             let group = group.clone();
             let topic = topic.clone();
             tokio::spawn(async move {
-                let result = client.acknowledge(&group, &topic, &[entry]).await;
+                let result = client.acknowledge(&group, &topic, &[ack]).await;
                 stats.lock().record_other_response(result);
             });
         }
