@@ -7,8 +7,7 @@ COPY . .
 # A static glibc binary; its resolver needs only /etc/hosts and /etc/resolv.conf, which the container runtime provides.
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
     target=$(uname -m)-unknown-linux-gnu && \
-    RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --locked --target "$target" \
-      -p operator -p namesrv -p broker -p rocketctl && \
+    RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --locked --target "$target" && \
     deploy/image-files.sh "target/$target/release" /out
 
 FROM scratch AS base

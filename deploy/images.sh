@@ -13,8 +13,7 @@ repository=${REPOSITORY:-localhost/rocketcluster} tag=${TAG:-dev}
 bin=${ROCKETCLUSTER_BIN:-}
 if [ -z "$bin" ]; then
   target=$(uname -m)-unknown-linux-gnu
-  RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --locked --target "$target" \
-    -p operator -p namesrv -p broker -p rocketctl
+  RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --locked --target "$target"
   bin=${CARGO_TARGET_DIR:-target}/$target/release
 fi
 

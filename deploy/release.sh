@@ -54,8 +54,7 @@ build() {
   local target flags=''
   target=$(rustc --print host-tuple)
   [ "$os" != linux ] || flags='-C target-feature=+crt-static'
-  RUSTFLAGS=$flags cargo build --release --locked --target "$target" \
-    -p operator -p namesrv -p broker -p rocketctl
+  RUSTFLAGS=$flags cargo build --release --locked --target "$target"
   export ROCKETCLUSTER_BIN=${CARGO_TARGET_DIR:-target}/$target/release
 }
 

@@ -749,7 +749,6 @@ impl RouteInfoManager {
     /// `offline_addr` is the address of the broker that has left, or `None` if a broker has joined
     /// instead. `ha_addr` is the replication address of the member with the lowest id. If `ha_addr`
     /// is `None`, that address is looked up.
-    /// looked up if it is not given.
     fn min_broker_id_notice(
         &self,
         broker_name: &str,

@@ -2,7 +2,7 @@
 //! (200151), CHANGE_MESSAGE_INVISIBLETIME (200053), PEEK_MESSAGE (200052), NOTIFICATION (200054),
 //! POLLING_INFO (200055), POP_LITE_MESSAGE (200070).
 //!
-//! The rules are in [`pop`] and [`leases`]. Acknowledgements of one socket read are stored in one
+//! The rules are in [`mod@pop`] and [`leases`]. Acknowledgements of one socket read are stored in one
 //! record.
 
 use std::fmt::Write as _;

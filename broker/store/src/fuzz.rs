@@ -121,7 +121,7 @@ fn small_log(dir: &Path) -> (Arc<CommitLogSegments>, Vec<CqUnit>) {
 /// Loads a consume queue from files with arbitrary content, in a store with a small valid log. Then
 /// reads, extends and expires the queue.
 ///
-/// The first byte of the input is the `shape`, from which [`write_queue_files`] chooses the layout
+/// The first byte of the input is the `shape`, from which `write_queue_files` chooses the layout
 /// of the files. The rest of the input is their content.
 pub fn queue(bytes: &[u8]) {
     let Some((&shape, content)) = bytes.split_first() else {

@@ -174,7 +174,7 @@ impl AdminClient {
     /// Returns the offsets of a group on one broker, and how long the next message of each lagging
     /// queue has been waiting.
     ///
-    /// The waiting times are requested for at most [`MAX_TIMED_TOPICS`] topics. If the request for
+    /// The waiting times are requested for at most `MAX_TIMED_TOPICS` topics. If the request for
     /// a topic fails, that topic has no waiting times. An unknown group has no offsets.
     pub async fn consume_progress(
         &self,

@@ -126,7 +126,7 @@ impl BackupSourceStore {
             .is_some_and(|(name, _)| self.last_backup_by_this_process.as_ref() == Some(name))
     }
 
-    /// Like [`crate::prune`], but only for backups that this store's log is known to continue.
+    /// Like [`crate::prune()`], but only for backups that this store's log is known to continue.
     pub async fn prune(
         &self,
         repository: &BackupRepository,
@@ -141,7 +141,7 @@ impl BackupSourceStore {
         }
     }
 
-    /// Gives the newest backup a name, which protects it from [`crate::prune`] until `keep_until`.
+    /// Gives the newest backup a name, which protects it from [`crate::prune()`] until `keep_until`.
     pub async fn name(
         &self,
         repository: &BackupRepository,

@@ -253,7 +253,7 @@ impl BackupRepository {
         Ok(by_time)
     }
 
-    /// Removes the name from a backup. [`crate::prune`] then treats the backup like any other.
+    /// Removes the name from a backup. [`crate::prune()`] then treats the backup like any other.
     pub async fn remove_name(&self, name: &str) -> Result<(), BackupError> {
         self.delete(&format!("{NAMED}/{name}")).await
     }

@@ -1,4 +1,4 @@
-//! The health model: [`assess`] compares the expected state of a cluster with the observed state.
+//! The health model: [`assess()`] compares the expected state of a cluster with the observed state.
 //! For each difference, it describes the impact on clients and a remedy (`docs/health.md`).
 //!
 //! The console's overview page and `rocketctl health` show the result. The brokers export the same

@@ -246,7 +246,6 @@ async fn wait_for_backup(
 ///   deleting the data that the remaining groups would have restored.
 /// - The backups have messages of a group that the new cluster lacks. Those messages would
 ///   otherwise be missing unnoticed.
-/// in its backup, because those messages would be missing unnoticed.
 async fn choose_backup(
     args: &RestorePodFromBackupArgs,
     group: i32,

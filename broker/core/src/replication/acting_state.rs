@@ -30,7 +30,7 @@ impl ActingMasterState {
     }
 
     /// Starts acting for the master, and returns true, unless a master has returned since the
-    /// caller read `seen_return_time` from [`Self::seen_return_time`].
+    /// caller read `seen_return_time` from [`Self::master_returned`].
     pub fn begin(&self, seen_return_time: Option<Duration>) -> bool {
         let mut state = self.inner.lock();
         state.is_acting = state.master_returned_at == seen_return_time;

@@ -2,7 +2,7 @@
 //! direction: entries have a connection of their own, so that heartbeats, votes and responses never
 //! queue after them.
 //!
-//! A connection begins with a greeting ([`handshake`]). Each message that follows consists of its
+//! A connection begins with a greeting (`handshake`). Each message that follows consists of its
 //! length (4 bytes), the length of its frames (4 bytes), the message ([`RaftPeerMessage::encode`])
 //! and its frames. An invalid or oversized message closes the connection. Messages may get lost,
 //! which Raft tolerates.

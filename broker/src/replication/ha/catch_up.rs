@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep};
 
 use super::divergence::{self, CommitLogComparison, PeerLogClient, SlaveLogComparison, is_empty};
 use super::error::ReplicationError;
+use super::metadata_sync::MetadataSyncError;
 use super::peer::{self, PeerReplicationInfo};
 use super::protocol::HaStreamStartPosition;
 use super::{HaContext, InSyncReplicaPolicy, TICK, metadata_sync, missing_log, slave};
@@ -269,6 +270,18 @@ pub(super) async fn become_master(node: &HaContext, is_sync: bool, may_lack_mess
     start_serving(broker, may_lack_messages);
 }
 
+/// Why a master cannot copy its metadata back from a slave.
+#[derive(Debug, thiserror::Error)]
+enum MetadataRecoveryError {
+    #[error("the file `unsettled` cannot be read: {0}")]
+    Marker(io::Error),
+    #[error("the tables of {address} cannot be copied: {error}")]
+    Copy {
+        address: String,
+        error: MetadataSyncError,
+    },
+}
+
 /// The first phase of [`become_master`], which polls the slaves and copies back the log and the
 /// metadata that this broker lacks.
 struct CatchUp<'a> {
@@ -330,11 +343,10 @@ impl<'a> CatchUp<'a> {
                         problem = format!("{address} is ahead, but: {error}");
                     }
                 }
-                if is_caught_up
-                    && let Err(reason) = self.recover_metadata(address, slave_info).await
+                if is_caught_up && let Err(error) = self.recover_metadata(address, slave_info).await
                 {
                     is_caught_up = false;
-                    problem = reason;
+                    problem = error.to_string();
                 }
             }
 
@@ -410,7 +422,7 @@ impl<'a> CatchUp<'a> {
     }
 
     /// Copies the metadata back from a slave, unless nothing was lost or it has been copied
-    /// already. The error describes the problem.
+    /// already.
     ///
     /// The master must not serve without its metadata, because its slaves would copy its empty
     /// state.
@@ -418,7 +430,7 @@ impl<'a> CatchUp<'a> {
         &mut self,
         address: &str,
         info: &PeerReplicationInfo,
-    ) -> Result<(), String> {
+    ) -> Result<(), MetadataRecoveryError> {
         if !self.may_lack_messages || self.has_recovered_metadata {
             return Ok(());
         }
@@ -426,10 +438,13 @@ impl<'a> CatchUp<'a> {
         let node = self.node;
         let broker = &node.broker;
         let was_volume_lost = is_volume_lost(&broker.node.settings.raw_config, self.was_empty)
-            .map_err(|error| format!("the file `unsettled` cannot be read: {error}"))?;
+            .map_err(MetadataRecoveryError::Marker)?;
         metadata_sync::recover_metadata(broker, &node.client, (address, info), was_volume_lost)
             .await
-            .map_err(|error| format!("the tables of {address} cannot be copied: {error}"))?;
+            .map_err(|error| MetadataRecoveryError::Copy {
+                address: address.to_owned(),
+                error,
+            })?;
 
         self.has_recovered_metadata = true;
         Ok(())

@@ -6,8 +6,7 @@
 //! * `slave`: copies the log of a master. [`broker_core::replication::ha_client`] is the state that
 //!   other parts may read.
 //! * `peer`, `divergence`: requests between our own brokers before a stream begins, and the search
-//! for
-//!   the position at which two logs differ.
+//!   for the position at which two logs differ.
 //! * `metrics`: both sides in `/metrics`.
 //! * `catch_up`: a master that starts first gets back from its slaves what it may have lost.
 //! * `missing_log`: a broker without its log starts only if it can copy one.

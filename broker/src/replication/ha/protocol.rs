@@ -187,7 +187,7 @@ impl HaTransferStreamDecoder {
     ///
     /// The stream is a sequence of chunks. A chunk has a header, with an 8-byte log position and a
     /// 4-byte size, followed by that many bytes of the log. Three special sizes mark a header
-    /// without data: 0 for a heartbeat, [`CONFIRM_SIZE`] for a confirm offset, and [`PING_SIZE`]
+    /// without data: 0 for a heartbeat, `CONFIRM_SIZE` for a confirm offset, and `PING_SIZE`
     /// for a ping. In a ping, the position field holds a time.
     pub fn next<'a>(
         &mut self,

@@ -222,7 +222,7 @@ mod tests {
             (
                 "2m-2s-sync",
                 json!({"migration": migration, "failover": {}}),
-                "spec.broker.failover: the old",
+                "spec.broker.failover: cannot be used together with the old brokers",
             ),
         ] {
             let error = validate(&object(mode, broker), &OperatorDefaults::default()).unwrap_err();
